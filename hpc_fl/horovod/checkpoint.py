@@ -58,20 +58,22 @@ class SavedResiduals:
         cls, state: Mapping[str, Any], job: Mapping[str, object], parameters: Sequence[nn.Parameter]
     ) -> Self:
         """Invert :meth:`to_dict`. Raise CheckpointError unless the state is intact and of ``job``."""
-        names = [one.name for one in fields(cls)]
+        names = [state_field.name for state_field in fields(cls)]
         if not isinstance(state, Mapping) or state.get("format") != _FORMAT or set(names) - set(state):
-            found = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
+            got = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
             raise CheckpointError(
-                f"load_compression_state needs a result of compression_state(), but got {found}"
+                f"load_compression_state needs a result of compression_state(), but got {got}"
             )
+
         saved_job = state["job"] if isinstance(state["job"], Mapping) else {}
-        for name, now in job.items():
-            if saved_job.get(name) != now:
+        for name, current in job.items():
+            if saved_job.get(name) != current:
                 raise CheckpointError(
                     f"load_compression_state: {name} was {str(saved_job.get(name))[:80]}, and is now "
-                    f"{str(now)[:80]}. Give each rank its own state, or skip the call to start without "
+                    f"{str(current)[:80]}. Give each rank its own state, or skip the call to start without "
                     "residuals."
                 )
+
         saved = cls(**{name: state[name] for name in names})
         # Earlier releases saved no list of entries.
         require_intact("load_compression_state", saved._faults(state.get("entries", []), parameters))
@@ -92,4 +94,5 @@ class SavedResiduals:
 
     def unsent(self, parameters: Sequence[nn.Parameter]) -> dict[nn.Parameter, Tensor]:
         """Return the residuals of the parameters that were in no bucket."""
-        return {parameters[int(number)]: one for number, one in substate(self.tensors, "unsent").items()}
+        residuals = substate(self.tensors, "unsent")
+        return {parameters[int(number)]: residual for number, residual in residuals.items()}

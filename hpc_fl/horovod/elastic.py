@@ -44,7 +44,8 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.dataset = dataset
         self.shuffle = shuffle
         self.seed = seed
-        self.epoch = self.processed_num = 0
+        self.epoch = 0
+        self.processed_num = 0
         self.reset()
 
     def set_epoch(self, epoch: int) -> None:
@@ -73,11 +74,11 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         if self.shuffle:
             random.Random(self.seed + self.epoch).shuffle(order)
         self.remaining_indices = order[self.processed_num :]
-        self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)
+        self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)  # rounded up
 
     def __iter__(self) -> Iterator[int]:
-        left = self.remaining_indices
-        padded = (left * self.num_replicas)[: self.num_samples * self.num_replicas]
+        remaining = self.remaining_indices
+        padded = (remaining * self.num_replicas)[: self.num_samples * self.num_replicas]
         return iter(padded[self.rank :: self.num_replicas])
 
     def __len__(self) -> int:
@@ -151,14 +152,17 @@ def handler_of(value: object) -> StateHandler | None:
     for kind, handler in _registry:
         if isinstance(value, kind):
             return handler(value)
-    by_state = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-    return StateHandler(value) if by_state else None
+    has_state_dict = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    return StateHandler(value) if has_state_dict else None
 
 
 def _unapplied_copy(gradient: Tensor | None) -> Tensor | None:
     """Return a copy of a gradient, or None if it is unchanged since a step, or an untouched placeholder."""
-    applied = getattr(gradient, "applied_version", 0 if hasattr(gradient, "is_placeholder") else None)
-    return None if gradient is None or gradient._version == applied else gradient.detach().clone()
+    untouched_version = 0 if hasattr(gradient, "is_placeholder") else None
+    applied_version = getattr(gradient, "applied_version", untouched_version)
+    if gradient is None or gradient._version == applied_version:
+        return None
+    return gradient.detach().clone()
 
 
 class _DetachingCopies(TorchFunctionMode):
@@ -178,9 +182,9 @@ class ObjectState:
     """
 
     def __init__(self, **objects: Any) -> None:
-        found = {name: handler_of(value) for name, value in objects.items()}
-        self._handlers = {name: handler for name, handler in found.items() if handler is not None}
-        self._copied = {name: objects[name] for name, handler in found.items() if handler is None}
+        handlers = {name: handler_of(value) for name, value in objects.items()}
+        self._handlers = {name: handler for name, handler in handlers.items() if handler is not None}
+        self._copied = {name: objects[name] for name, handler in handlers.items() if handler is None}
         self._reset_callbacks: list[Callable[[], None]] = []
         for name, value in objects.items():
             object.__setattr__(self, name, value)
@@ -207,20 +211,23 @@ class ObjectState:
         for handler in self._handlers.values():
             handler.save()
         self._copied = self._copy({name: getattr(self, name) for name in self._copied})
+
         values = [self._handlers[name].value for name in sorted(self._handlers)]
-        parameters = [p for one in values if isinstance(one, nn.Module) for p in one.parameters()]
-        parameters += [p for one in values if isinstance(one, optim.Optimizer) for p in parameters_of(one)]
-        self._gradients = {one: _unapplied_copy(one.grad) for one in dict.fromkeys(parameters)}
+        modules = [value for value in values if isinstance(value, nn.Module)]
+        optimizers = [value for value in values if isinstance(value, optim.Optimizer)]
+        parameters = [param for module in modules for param in module.parameters()]
+        parameters += [param for optimizer in optimizers for param in parameters_of(optimizer)]
+        self._gradients = {param: _unapplied_copy(param.grad) for param in dict.fromkeys(parameters)}
 
     def _shared(self) -> dict[str, Any]:
         """Return, by name, the objects that must not be copied: handled ones and their parameters."""
-        found = {name: handler.value for name, handler in self._handlers.items()}
-        for name, value in tuple(found.items()):
+        shared = {name: handler.value for name, handler in self._handlers.items()}
+        for name, value in tuple(shared.items()):
             if isinstance(value, nn.Module):
-                found |= {f"{name}.{key}": parameter for key, parameter in value.named_parameters()}
+                shared |= {f"{name}.{key}": parameter for key, parameter in value.named_parameters()}
             if hasattr(value, "_given"):  # a scheduler may refer to the unwrapped optimiser
-                found[f"{name}, given"] = value._given
-        return found
+                shared[f"{name}, given"] = value._given
+        return shared
 
     def _copy(self, objects: dict[str, Any]) -> dict[str, Any]:
         with _DetachingCopies():
@@ -282,7 +289,8 @@ class ObjectState:
     def _share_gradients(self, *, keep_own: bool) -> None:
         """Put rank 0's saved gradients in the snapshots of ranks without the newest commit (collective)."""
         gradients = broadcast_state(list(self._gradients.values()), "the accumulated gradients")
-        self._gradients.update(() if keep_own else zip(self._gradients, gradients, strict=False))
+        if not keep_own:
+            self._gradients.update(zip(self._gradients, gradients, strict=False))
 
     def sync(self) -> None:
         """Load all objects from rank 0, and save them. Every rank must call this."""

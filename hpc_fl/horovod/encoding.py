@@ -26,7 +26,7 @@ _TEXTS: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]]] = {
 """The types that are sent as text, each with the functions that write and read it."""
 _READERS: Final = {kind.__name__: read for kind, (_, read) in _TEXTS.items()}
 _DTYPES: Final[dict[str, torch.dtype]] = {
-    str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)
+    str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)
 }
 
 
@@ -58,13 +58,15 @@ class Encoder:
         if id(value) in self._names:
             return ["own", self._names[id(value)]]
         if kind in _TEXTS:
-            return [kind.__name__, _TEXTS[kind][0](value)]
+            to_text, _ = _TEXTS[kind]
+            return [kind.__name__, to_text(value)]
         if kind in _MAPPINGS.values():
             pairs = [(self._encode(k, where), self._encode(v, f"{where}[{k!r}]")) for k, v in value.items()]
             return [kind.__name__, pairs]
         if kind in _COLLECTIONS.values() or kind is deque:
-            items = [self._encode(one, f"{where}[{at}]") for at, one in enumerate(value)]
-            return [kind.__name__, items, *([value.maxlen] if kind is deque else [])]
+            items = [self._encode(item, f"{where}[{index}]") for index, item in enumerate(value)]
+            maxlen_field = [value.maxlen] if kind is deque else []
+            return [kind.__name__, items, *maxlen_field]
         return self._encode_other(value, where)
 
     def _encode_other(self, value: Any, where: str) -> Any:
@@ -83,7 +85,8 @@ class Encoder:
         )
 
     def _encode_tensor(self, tensor: Tensor) -> Any:
-        self.tensors += [] if tensor.is_meta else [tensor]
+        if not tensor.is_meta:
+            self.tensors += [tensor]
         is_current = tensor.is_cuda and tensor.device.index == torch.cuda.current_device()
         device = "cuda" if is_current else str(tensor.device)
         flags = tensor.requires_grad, isinstance(tensor, nn.Parameter)
@@ -114,13 +117,13 @@ class Decoder:
             case [str(kind), list(pairs)] if kind in _MAPPINGS:
                 return _MAPPINGS[kind]({self.decode(key): self.decode(value) for key, value in pairs})
             case [str(kind), list(items)] if kind in _COLLECTIONS:
-                return _COLLECTIONS[kind]([self.decode(one) for one in items])
+                return _COLLECTIONS[kind]([self.decode(item) for item in items])
         return self._decode_other(tree)
 
     def _decode_other(self, tree: Any) -> Any:
         match tree:
             case ["deque", list(items), limit]:
-                return deque([self.decode(one) for one in items], limit)
+                return deque([self.decode(item) for item in items], limit)
             case ["range", int(start), int(stop), int(step)]:
                 return range(start, stop, step)
             case ["array", data, str(dtype), list(shape), bool(is_array)]:

@@ -47,12 +47,13 @@ def correction_of(
 
 
 def format_of(compression: type[Compressor] | Encoding) -> str:
-    """Return a text that all ranks must share. A newcomer may round otherwise than a loaded state does."""
+    """Return a text that all ranks must share. It omits the rounding, in which a newcomer may differ."""
     if isinstance(compression, Compensated):
-        switch = "" if compression.compensates else " without delay compensation"
-        return f"{compression.using(compression.method.evenly_spaced())}{switch}"
-    is_codec = isinstance(compression, Encoding)
-    return str(compression) if is_codec else getattr(compression, "__name__", "an instance")
+        suffix = "" if compression.compensates else " without delay compensation"
+        return f"{compression.using(compression.method.evenly_spaced())}{suffix}"
+    if isinstance(compression, Encoding):
+        return str(compression)
+    return getattr(compression, "__name__", "an instance")
 
 
 class Outcome(IntEnum):
@@ -93,7 +94,8 @@ class RevocableReductions:
         self._watch = UseWatch("DistributedOptimizer", DROPS_EXCHANGE)
         self.outcome = Outcome.APPLIED
         self._buckets: Sequence[Bucket] = ()
-        self._round = self._first_round = 0
+        self._round = 0
+        self._first_round = 0
         self._carries: dict[Bucket, dict[nn.Parameter, Tensor]] = {}
         """The carry-overs before this step."""
         self._roll_backs: dict[Bucket, Callable[[], None]] = {}
@@ -131,15 +133,18 @@ class RevocableReductions:
         self._reductions.guard = guard
         agreed = np.array([previous], np.int64)
         self._transport.allreduce(agreed, "max")
+
         if agreed[0] == Outcome.DISCARDED:
             self._undo_step()
         if agreed[0] == Outcome.PENDING or self._reductions.overflowed:
             guard.sketch = None
         guard.settle()
         if agreed[0] != Outcome.PENDING:
-            self._before_step, self._first_round = {}, self._round
+            self._before_step = {}
+            self._first_round = self._round
         else:
             self._copy_state_before_step()
+
         self._roll_backs = {}
         self._reductions.overflowed = False
         self._reductions.begin(weight, self._round)
@@ -182,10 +187,12 @@ class RevocableReductions:
             self.loaded = None
             if self._buckets is buckets:
                 return
+
         if self.outcome is Outcome.DISCARDED:
             self._undo_step()
         for bucket in self._buckets:
             self._unsent |= self._residuals(bucket)
+
         self._reset(buckets)
         for bucket in buckets:
             owed = [parameter for parameter in bucket.parameters if parameter in self._unsent]
@@ -213,15 +220,18 @@ class RevocableReductions:
             self.discard()
         if self.outcome is Outcome.DISCARDED:
             self._undo_step()
+
         numbers = {parameter: number for number, parameter in enumerate(parameters)}
         unused = sees_steps and self.outcome is Outcome.PENDING
-        parts = {str(one.number): self._state(one, before_step=unused) for one in self._buckets}
+        parts = {str(bucket.number): self._state(bucket, before_step=unused) for bucket in self._buckets}
         parts["unsent"] = {str(numbers[parameter]): owed for parameter, owed in self._unsent.items()}
-        tensors = {name: one.to("cpu", copy=True) for name, one in flatten_state(parts).items()}
+        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in flatten_state(parts).items()}
+
         if not unused and not self._reductions.overflowed:
             self._reductions.guard.settle()
         tensors |= self._reductions.guard.state()
-        layout = [[numbers[one] for one in bucket.parameters] for bucket in self._buckets]
+
+        layout = [[numbers[parameter] for parameter in bucket.parameters] for bucket in self._buckets]
         return SavedResiduals(job, self._first_round if unused else self._round, layout, tensors)
 
     def _state(self, bucket: Bucket, *, before_step: bool) -> dict[str, Tensor]:
@@ -238,15 +248,18 @@ class RevocableReductions:
     ) -> None:
         """Load a state into ``buckets`` if they have its layout, and otherwise into buckets of its own."""
         layout = saved.layout(parameters)
-        if [list(map(id, one)) for one in layout] != [list(map(id, one.parameters)) for one in buckets]:
-            buckets = [Bucket(number, one, torch.float32, 1.0) for number, one in enumerate(layout)]
+        saved_ids = [list(map(id, members)) for members in layout]
+        current_ids = [list(map(id, bucket.parameters)) for bucket in buckets]
+        if saved_ids != current_ids:
+            buckets = [Bucket(number, members, torch.float32, 1.0) for number, members in enumerate(layout)]
+
         self._reset(buckets)
         self._round = self._first_round = saved.exchanges
         self._unsent = saved.unsent(parameters)
         for bucket in buckets:
-            own = substate(saved.tensors, str(bucket.number))
-            self._reductions.of(bucket).restore(own)
-            bucket.restore(substate(own, "carry"))
+            bucket_state = substate(saved.tensors, str(bucket.number))
+            self._reductions.of(bucket).restore(bucket_state)
+            bucket.restore(substate(bucket_state, "carry"))
 
     def _residuals(self, bucket: Bucket) -> dict[nn.Parameter, Tensor]:
         """Return what this rank has yet to send of each parameter, in the units of its gradient."""

@@ -61,16 +61,18 @@ def _require_float32(parameters: Sequence[Tensor]) -> None:
 def _gather(engine: Engine, numbers: Iterable[int], *facts: tuple[str, object]) -> list[set[str]]:
     """Check that the ranks have equal ``facts``, and return their values of each number (collective)."""
     name = engine.named("gossip", None)
-    mine = " ".join(map(str, numbers))
-    request = CollectiveRequest(name, (("operation", "gossip"), *facts), lambda: None, own=mine)
+    local_text = " ".join(map(str, numbers))
+    request = CollectiveRequest(name, (("operation", "gossip"), *facts), lambda: None, own=local_text)
     engine.run(request)
-    return [set(values) for values in zip(*(theirs.split() for theirs in request.everyone), strict=True)]
+    values_by_rank = (text.split() for text in request.everyone)
+    return [set(values) for values in zip(*values_by_rank, strict=True)]
 
 
 def _unequal(engine: Engine, parameters: Sequence[Tensor]) -> list[Tensor]:
     """Return the parameters whose checksums differ between the ranks (collective)."""
-    checksums = (crc32(as_bytes(one.cpu()).numpy().data) for one in parameters)
-    return [one for one, found in zip(parameters, _gather(engine, checksums), strict=True) if len(found) > 1]
+    checksums = (crc32(as_bytes(param.cpu()).numpy().data) for param in parameters)
+    gathered = _gather(engine, checksums)
+    return [param for param, distinct in zip(parameters, gathered, strict=True) if len(distinct) > 1]
 
 
 class ParameterMixer:
@@ -100,6 +102,7 @@ class ParameterMixer:
             raise ValueError(f"topology: got {topology!r}, expected one of {', '.join(TOPOLOGIES)}")
         if compression not in (Compression.none, Compression.fp16) and not isinstance(compression, Encoding):
             raise ValueError("topology: neighbours take compressions of hvd.Compression only")
+
         if isinstance(compression, Compensated):
             # Gossip's step size falls with the codec's squared error, which geometric levels would enlarge.
             compression = compression.using(compression.method.evenly_spaced())
@@ -109,7 +112,8 @@ class ParameterMixer:
                 "compression: with a topology, compensated() needs 1 bit per element or more, but its ratio "
                 "allows only chunks. Use ratio=0.04 or more."
             )
-        self.parameters = tuple(one for one in parameters if one.requires_grad)
+
+        self.parameters = tuple(param for param in parameters if param.requires_grad)
         self.members = members
         _require_float32(self.parameters)
         self._topology = topology
@@ -136,7 +140,9 @@ class ParameterMixer:
         engine = self._follow_engine()
         if self._in_step:  # The local step has failed, and the script repeats it.
             return
-        parameters = self.parameters if parameters is None else parameters
+
+        if parameters is None:
+            parameters = self.parameters
         trainable = self._register(parameters)
         layout = self._layout(trainable)
         if self._neighbourhood is not None:
@@ -186,17 +192,17 @@ class ParameterMixer:
 
     def _stepped_anywhere(self, engine: Engine, *facts: tuple[str, object]) -> set[Tensor]:
         """Check that the ranks have equal ``facts``, and return what any of them has trained (collective)."""
-        shapes = tuple(tuple(one.shape) for one in self._stepped)
+        shapes = tuple(tuple(param.shape) for param in self._stepped)
         flags = _gather(engine, map(int, self._stepped.values()), *facts, ("parameters", shapes))
-        return {one for one, theirs in zip(self._stepped, flags, strict=True) if "1" in theirs}
+        return {param for param, rank_flags in zip(self._stepped, flags, strict=True) if "1" in rank_flags}
 
     def _connect(self, engine: Engine, trainable: Sequence[Tensor], has_state: bool) -> None:
         """Set up the exchange of ``trainable``, from their mean over all ranks (collective)."""
         # This loads the federated training code, which a script without a topology never needs.
         from hpc_fl.horovod.neighbourhood import Neighbourhood
 
-        for one in trainable:  # An earlier optimiser's gossip has left the ranks a little apart.
-            self._stepped[one] |= any(mixer._stepped.get(one) for mixer in engine.mixers)
+        for param in trainable:  # An earlier optimiser's gossip has left the ranks a little apart.
+            self._stepped[param] |= any(mixer._stepped.get(param) for mixer in engine.mixers)
         stepped = self._stepped_anywhere(
             engine,
             ("topology", self._topology),
@@ -204,18 +210,24 @@ class ParameterMixer:
             ("numbers of the trainable parameters", tuple(number for number, _ in self._layout(trainable))),
         )
         self._disconnect()
+
         _require_float32(trainable)
-        if not stepped.issuperset(unequal := _unequal(engine, trainable)):
+        unequal = _unequal(engine, trainable)
+        if not stepped.issuperset(unequal):
             raise ValueError("ranks begin with different parameters; call broadcast_parameters first")
         # A codec sends differences from values that all neighbours know, so the ranks start again from one.
         self._average(unequal)
-        transport, self.parameters = engine.transport, tuple(trainable)
+
+        transport = engine.transport
+        self.parameters = tuple(trainable)
         topology = TOPOLOGIES[self._topology](transport.size)
-        mixed = self.method.codec if self.method else None
+        gradient_codec = self.method.codec if self.method else None
 
         def connect() -> None:
             codec = self._codec(transport)
-            self._neighbourhood = Neighbourhood(transport, trainable, topology, codec, mixed, has_state)
+            self._neighbourhood = Neighbourhood(
+                transport, trainable, topology, codec, gradient_codec, has_state
+            )
             self._held.callback(self._neighbourhood.close)
 
         engine.run(CollectiveRequest(engine.named("gossip", None), (("operation", "gossip"),), connect))
@@ -255,7 +267,7 @@ class ParameterMixer:
 
     def _codec(self, transport: Transport) -> Codec | None:
         if isinstance(self._compression, Encoding) and self.parameters:
-            return self._compression.choose(transport, [tuple(one.shape) for one in self.parameters])
+            return self._compression.choose(transport, [tuple(param.shape) for param in self.parameters])
         return FP16() if self._compression is Compression.fp16 else None
 
     @torch.no_grad()
@@ -285,7 +297,7 @@ class ParameterMixer:
         self._stepped.update(dict.fromkeys(self._register(parameters), True))
         stepped = self._stepped_anywhere(engine, ("call", "consensus"))
         # The mean of equal values can round to another value, which would move a frozen parameter.
-        self._average(_unequal(engine, [one for one in self._stepped if one in stepped]))
+        self._average(_unequal(engine, [param for param in self._stepped if param in stepped]))
         self._disconnect()  # A codec would send the jump to the mean as if it were training.
 
 
@@ -327,9 +339,10 @@ class WithNeighbours(Optimizer):
                 loss = None if closure is None else closure()
             self._neighbours.mix_gradients()
             if not overflowed:
-                first = [loss]  # LBFGS evaluates the closure again, and then gets this rank's own gradients.
+                # LBFGS evaluates the closure again, and then gets this rank's own gradients.
+                first_loss = [loss]
                 with self._correcting(method):
-                    step(None if closure is None else lambda: first.pop() if first else closure())
+                    step(None if closure is None else lambda: first_loss.pop() if first_loss else closure())
         return loss
 
     def _correcting(self, method: Method) -> AbstractContextManager[object]:

@@ -84,9 +84,11 @@ class GradientReducer:
         self._streams = SideStreams()
         self._use(compression)
         self.weight: float | None = None
-        self.sees_steps = self._synchronized = False
+        self.sees_steps = False
+        self._synchronized = False
         self._layouts: int = 0
-        self._parameters_at_exchange = self._gradients_at_exchange = 0
+        self._parameters_at_exchange = 0
+        self._gradients_at_exchange = 0
         self.buckets = Buckets(self, passes)
         self.buckets.watch(parameters)
         self._attach(engine_of(options.members))
@@ -104,24 +106,27 @@ class GradientReducer:
     def follow(self) -> None:
         """Add the parameters that have been unfrozen or added. Frozen ones may still hold local gradients."""
         known = set(self.buckets.parameters)
-        wanted = [one for one in self.buckets.watched if one.requires_grad or one in known]
+        wanted = [param for param in self.buckets.watched if param.requires_grad or param in known]
         if len(wanted) != len(known) or not known.issuperset(wanted):
             self._select(wanted)
 
     def drop_frozen(self) -> None:
         """Stop sending the parameters that are frozen. Call this after a step."""
-        if not all(one.requires_grad for one in self.buckets.parameters):
-            self._select([one for one in self.buckets.parameters if one.requires_grad])
+        if not all(param.requires_grad for param in self.buckets.parameters):
+            self._select([param for param in self.buckets.parameters if param.requires_grad])
 
     def _select(self, parameters: Sequence[nn.Parameter]) -> None:
         """Reduce these parameters from now on, in a layout that the next exchange makes."""
-        self.buckets.parameters, self._layouts = parameters, self._layouts + 1
+        self.buckets.parameters = parameters
+        self._layouts += 1
         self.buckets.lay_out([])
         self._laid_out = False
         self._sparse: list[nn.Parameter] = []
         self._order: list[nn.Parameter] = []
         tuned = os.environ.get("HOROVOD_AUTOTUNE", "0") != "0" and not (self._groups or self._encoded)
         self._tuning = BucketSizeTuner() if tuned else None
+
+        # A rank that has joined takes part in this layout's collectives through these handlers.
         engine = self._engine
         handlers: dict[str, Callable[[Any], object]] = {
             "layout": lambda _: self._lay_out(),
@@ -130,9 +135,9 @@ class GradientReducer:
             "checksum": lambda _: None,
             "loss": lambda _: engine.transport.allreduce(np.zeros(2)),
         }
-        for what, handler in handlers.items():
-            engine.for_absent.pop(f"{what} {self._number}.{self._layouts - 1}", None)
-            engine.for_absent[f"{what} {self._name}"] = handler
+        for operation, handler in handlers.items():
+            engine.for_absent.pop(f"{operation} {self._number}.{self._layouts - 1}", None)
+            engine.for_absent[f"{operation} {self._name}"] = handler
 
     @property
     def _name(self) -> str:
@@ -154,7 +159,7 @@ class GradientReducer:
             engine.transport, self._codec, mean=self._options.op is Average, method=self._method, route=route
         )
         engine.held.callback(self._reductions.close)
-        self._select([one for one in self.buckets.watched if one.requires_grad])
+        self._select([param for param in self.buckets.watched if param.requires_grad])
 
     def reconnect(self) -> None:
         """Drop the interrupted step after a change of ranks, so that the next is like a newcomer's first."""
@@ -171,8 +176,9 @@ class GradientReducer:
         options = self._options
         self._follow_engine()
         if not self._laid_out:
-            how = format_of(self._compression)
-            settings = options.op.name, how, self._sparse_as_dense, self._overlap, self._tuning is not None
+            wire_format = format_of(self._compression)
+            is_tuned = self._tuning is not None
+            settings = options.op.name, wire_format, self._sparse_as_dense, self._overlap, is_tuned
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
             loaded = self._reductions.loaded
             resumed = "exchanges in the loaded compression state", loaded[0].exchanges if loaded else 0
@@ -200,16 +206,18 @@ class GradientReducer:
         op = self._options.op
         self._follow_engine()
         self.follow()
+
         was_exchanged = buckets.exchanged
         edited = buckets.edited
         if was_exchanged:
             self._agree_on_layout()
-            if edited and not any(is_nonzero(one.grad) for one in buckets.parameters):
+            if edited and not any(is_nonzero(param.grad) for param in buckets.parameters):
                 self._reductions.discard()
         else:
             if stepping and edited and self._overlap:
                 warnings.warn(_EDITED_TOO_EARLY.format(buckets.passes), RuntimeWarning, stacklevel=4)
             self.exchange()
+
         # With overlap, a rank that had no backward pass must compare too, as the others do.
         if (was_exchanged or self._overlap) and self._ranks_differ(edited=was_exchanged and edited):
             if op not in _IDEMPOTENT:
@@ -224,11 +232,11 @@ class GradientReducer:
 
         A sample suffices in the usual step, where the script shows no sign of touching the gradients.
         """
-        mine = self._checksum(whole=edited or self._synchronized or self._is_per_tensor)
+        checksum = self._checksum(whole=edited or self._synchronized or self._is_per_tensor)
         # A user's decompress() may give each rank its own result, which is no edit.
-        untouched = self._is_per_tensor and mine == self._gradients_at_exchange
-        everyone = self._run_collectively("checksum", lambda: None, own="" if untouched else str(mine))
-        return len(set(everyone)) > 1
+        untouched = self._is_per_tensor and checksum == self._gradients_at_exchange
+        checksums = self._run_collectively("checksum", lambda: None, own="" if untouched else str(checksum))
+        return len(set(checksums)) > 1
 
     def _checksum(self, *, whole: bool) -> int:
         dense = [gradient for bucket in self.buckets.laid_out for gradient in bucket.gradients()]
@@ -240,11 +248,12 @@ class GradientReducer:
         waits = self._start_sparse()
         self.buckets.exchange()
         for parameter, wait in zip(self._sparse, waits, strict=True):
-            found = wait()
-            parameter.grad = found if found._nnz() else None
+            reduced = wait()
+            parameter.grad = reduced if reduced._nnz() else None
         self.buckets.settle()
         self._reductions.end()
         self._synchronized = False
+
         if self.compensation is not None:
             self.compensation.due = self._method is not None or self._corrected
             self.compensation.halvings = self._guard.halvings
@@ -264,6 +273,7 @@ class GradientReducer:
             total = np.array([self.weight], np.float64)
             self._run_collectively("weights", partial(self._engine.transport.allreduce, total))
             share = self.weight * self._engine.transport.size / float(total[0]) if total[0] else 0.0
+
         for number, parameter in enumerate(self._sparse):
             gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             sparse = gradient if gradient.is_sparse else gradient.to_sparse(1)
@@ -282,8 +292,11 @@ class GradientReducer:
         weight = 1.0 if self.weight is None else self.weight
         sums = np.array([weight * float(torch.as_tensor(mine).detach()), weight])
         self._run_collectively("loss", partial(self._engine.transport.allreduce, sums))
-        found = float(sums[0] if self._options.op is Sum or not sums[1] else sums[0] / sums[1])
-        return torch.full_like(mine.detach(), found) if isinstance(mine, Tensor) else found
+
+        loss_sum = sums[0]
+        total_weight = sums[1]
+        reduced = float(loss_sum if self._options.op is Sum or not total_weight else loss_sum / total_weight)
+        return torch.full_like(mine.detach(), reduced) if isinstance(mine, Tensor) else reduced
 
     def applied(self) -> None:
         """Record that an optimiser steps on the current gradients."""
@@ -293,6 +306,7 @@ class GradientReducer:
     def discard(self) -> None:
         """Reset the buckets because the gradients are cleared. Residuals forget any that no step has used."""
         self.buckets.forget()
+        # If no optimiser reports its steps, changed parameters show that the script has stepped by hand.
         by_hand = self._reductions.outcome is Outcome.PENDING and not self.sees_steps
         if by_hand and fingerprint(self.buckets.parameters, whole=True) != self._parameters_at_exchange:
             self._reductions.apply()
@@ -324,20 +338,24 @@ class GradientReducer:
         """Agree on the buckets (collective). A gradient that is sparse on any rank is sent separately."""
         parameters = self.buckets.parameters
         order = agree_on_order(self._engine.transport, self.buckets.arrived, len(parameters))
+
         # A worker that joins an elastic run must not correct its steps if the others' loaded state does not.
         is_sparse = (p.grad is not None and p.grad.is_sparse for p in parameters)
         flags = np.array([not self._corrected, *is_sparse], np.uint8)
         self._engine.transport.allreduce(flags, "max")
         self._corrected = not flags[0]
-        sparse = flags[1:]
+        sparse_on_any_rank = flags[1:]
         self._guard.is_wanted &= self._corrected or self._method is not None
-        unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
+
+        unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse_on_any_rank).tolist()
         self._sparse = [parameters[number] for number in unbucketed]
         self._laid_out = True
         self._order = [parameters[number] for number in order if number not in unbucketed]
         if (loaded := self._reductions.loaded) is not None:
-            saved = [one for bucket in loaded[0].layout(loaded[1]) for one in bucket]
-            self._order = saved if set(saved) == set(self._order) else self._order
+            saved, numbered_parameters = loaded
+            saved_order = [param for bucket in saved.layout(numbered_parameters) for param in bucket]
+            if set(saved_order) == set(self._order):
+                self._order = saved_order
         self._install_buckets(self._make_buckets(self._order))
 
     def _install_buckets(self, buckets: Sequence[Bucket]) -> None:
@@ -348,10 +366,10 @@ class GradientReducer:
                 bucket.share = 1.0 if self._options.op is Average else 1 / self._engine.transport.size
             flat = bucket.flat
             if self._is_plain_sum and flat.is_cpu and flat.dtype == torch.float32 and len(flat) > SMALL:
-                common = make_shared_buffers(self._engine.transport, len(flat))
-                if common is not None:
-                    bucket.collect_in(torch.from_numpy(common.mine))
-                    self._common[bucket.number] = common
+                shared = make_shared_buffers(self._engine.transport, len(flat))
+                if shared is not None:
+                    bucket.collect_in(torch.from_numpy(shared.mine))
+                    self._common[bucket.number] = shared
         if self._encoded:
             self._reductions.lay_out(buckets)
         self.buckets.lay_out(buckets)
@@ -363,6 +381,7 @@ class GradientReducer:
         factor = options.factor(self._engine.transport.size) if self._is_plain_sum else 1.0
         if isinstance(self._groups, Sequence):
             return pack_buckets(grouped(parameters, self._groups), 0, dtype, factor)
+
         bucket_bytes = int(os.environ.get("HOROVOD_FUSION_THRESHOLD", BUCKET_BYTES))
         if self._tuning is not None:
             bucket_bytes = self._tuning.size
@@ -378,8 +397,8 @@ class GradientReducer:
     @property
     def _encoded(self) -> bool:
         """Whether a codec compresses whole buckets."""
-        halves = self._compression is HalfCompressor and self._options.op in (Average, Sum)
-        return halves or isinstance(self._compression, Encoding)
+        is_fp16_sum = self._compression is HalfCompressor and self._options.op in (Average, Sum)
+        return is_fp16_sum or isinstance(self._compression, Encoding)
 
     @property
     def _is_per_tensor(self) -> bool:
@@ -405,7 +424,10 @@ class GradientReducer:
         )
         if self._is_per_tensor:
             return self._send_compressed_tensors(bucket, facts)
-        previous = self._reductions.begin() if self._encoded and bucket.number == 0 else Outcome.APPLIED
+
+        previous = Outcome.APPLIED
+        if self._encoded and bucket.number == 0:
+            previous = self._reductions.begin()
         return self._submit(bucket, facts, partial(self._reduce_bucket, bucket, self.weight, previous))
 
     def _submit(self, bucket: Bucket, facts: Facts, carry: Callable[[], None]) -> BucketWait:
@@ -433,7 +455,8 @@ class GradientReducer:
 
         The compressor runs outside the engine's thread, because it may call collectives itself.
         """
-        compressor, gradients = self._compression, bucket.inputs()
+        compressor = self._compression
+        gradients = bucket.inputs()
         assert not isinstance(compressor, Encoding)
         compressed = [compressor.compress(gradient.detach()) for gradient in gradients]
         tensors = [tensor.detach().contiguous() for tensor, _ in compressed]
@@ -452,17 +475,17 @@ class GradientReducer:
 
     def _contribute_zeros(self, facts: Sequence[Sequence[Any]]) -> None:
         """Take part in the other ranks' reduction of a bucket with zeros, after this rank has joined."""
-        (_, number), _, (_, weighted) = facts[1:4]
-        bucket = self.buckets.laid_out[number]
-        weight = 0.0 if weighted else None
+        (_, bucket_number), _, (_, is_weighted) = facts[1:4]  # in the order of the facts in send()
+        bucket = self.buckets.laid_out[bucket_number]
+        weight = 0.0 if is_weighted else None
         if self._is_per_tensor:
             self._reduce_tensors([zeros.to(bucket.flat.device) for zeros in zeros_for(facts)], weight)
         else:
-            last = bucket.result.clone()  # the gradients of this rank's last step
+            last_gradients = bucket.result.clone()  # the gradients of this rank's last step
             bucket.flat.zero_()
             self._reductions.outcome = Outcome.APPLIED  # The active ranks report what they did.
             self._reduce_bucket(bucket, weight, Outcome.APPLIED)
-            bucket.result.copy_(last)
+            bucket.result.copy_(last_gradients)
         if self._tuning is not None and bucket is self.buckets.laid_out[-1]:
             self._tuning.stepped()
 
@@ -474,15 +497,17 @@ class GradientReducer:
                 self._reductions.conclude(previous, weight, self._guard)
             self._reductions.reduce(bucket)
             return
+
         flat = bucket.flat
         if weight is not None:
             flat.mul_(self._share(weight))
         if bucket.number in self._common:
             self._common[bucket.number].allreduce(bucket.result.numpy())
             return
-        options = (
-            self._options if bucket.factor == 1.0 else ReduceOptions(Sum, 1.0, 1.0, self._options.members)
-        )
+        if bucket.factor == 1.0:
+            options = self._options
+        else:  # The bucket's factor includes all scaling.
+            options = ReduceOptions(Sum, before=1.0, after=1.0, members=self._options.members)
         allreduce_into(self._engine, [flat], [flat], options)
 
     def _reduce_tensors(self, tensors: Sequence[Tensor], weight: float | None) -> None:
@@ -494,7 +519,7 @@ class GradientReducer:
                 allreduce_into(self._engine, targets, targets, self._options)
                 continue
             # Integers are truncated once, after the sum.
-            weighted = [one.to(torch.promote_types(dtype, torch.float32)) * share for one in targets]
+            weighted = [target.to(torch.promote_types(dtype, torch.float32)) * share for target in targets]
             allreduce_into(self._engine, weighted, weighted, self._options)
             for target, result in zip(targets, weighted, strict=True):
                 target.copy_(result)
@@ -507,5 +532,7 @@ class GradientReducer:
 
     def _codec(self, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes (collective)."""
-        chosen = self._compression
-        return chosen.choose(self._engine.transport, shapes) if isinstance(chosen, Encoding) else FP16()
+        compression = self._compression
+        if isinstance(compression, Encoding):
+            return compression.choose(self._engine.transport, shapes)
+        return FP16()

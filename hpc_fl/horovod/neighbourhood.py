@@ -67,7 +67,7 @@ def _flatten(parameters: Sequence[Tensor]) -> Tensor:
     """Return a copy of the parameters as one vector, which stays on their devices."""
     if not parameters:
         return torch.empty(0, dtype=torch.float32)
-    return concatenate([one.detach().reshape(-1) for one in parameters])
+    return concatenate([parameter.detach().reshape(-1) for parameter in parameters])
 
 
 class Neighbourhood:
@@ -103,7 +103,8 @@ class Neighbourhood:
         self._votes = np.zeros(2, np.int64)
         self._vote = list[Request]()
         self._watch = UseWatch("DistributedOptimizer", DROPS_RANK)
-        self._empty = not any(one.numel() for one in parameters)
+        self._empty = not any(parameter.numel() for parameter in parameters)
+
         with ExitStack() as held:
             self._voters = transport.dup()
             held.callback(self._voters.close)
@@ -117,8 +118,8 @@ class Neighbourhood:
                 held.callback(self._gossip.close)
                 self._gossip.begin(local_momentum=lasts)
                 if gradient_codec is not None:
-                    direct, self._block = _for_gradients(gradient_codec)
-                    self._gradients = mixing(transport, direct, method="direct")
+                    codec_without_feedback, self._block = _for_gradients(gradient_codec)
+                    self._gradients = mixing(transport, codec_without_feedback, method="direct")
                     held.callback(self._gradients.close)
             self._held = held.pop_all()
 
@@ -163,13 +164,15 @@ class Neighbourhood:
         """Return each parameter's mixed gradient. A missing gradient counts as zeros."""
         # No block spans two tensors, whose scales differ. A gradient that no rank has then stays zero.
         pieces: list[Tensor] = []
-        for one in self._parameters:
-            gradient = torch.zeros_like(one) if one.grad is None else one.grad.detach().to_dense()
-            pieces += gradient.reshape(-1), gradient.new_zeros(-one.numel() % block)
+        for param in self._parameters:
+            gradient = torch.zeros_like(param) if param.grad is None else param.grad.detach().to_dense()
+            padding = -param.numel() % block
+            pieces += gradient.reshape(-1), gradient.new_zeros(padding)
         flat = concatenate(pieces)
+
         self._gradients.mix(flat[None], self._gossip.schedule.matrix(self._steps), self._steps)
-        parts = torch.split(flat, [len(piece) for piece in pieces])[::2]
-        return [part.view_as(one) for part, one in zip(parts, self._parameters, strict=True)]
+        parts = torch.split(flat, [len(piece) for piece in pieces])[::2]  # Every second piece is padding.
+        return [part.view_as(param) for part, param in zip(parts, self._parameters, strict=True)]
 
     @torch.no_grad()
     def mix(self, rate: float = 0.0) -> None:
@@ -181,7 +184,8 @@ class Neighbourhood:
         finite = self._gossip.mix(flat, self._steps)
         self._watch.count(dropped=not finite)
         self._steps += 1
-        parts = torch.split(flat, [one.numel() for one in self._parameters])
+
+        parts = torch.split(flat, [parameter.numel() for parameter in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.copy_(part.view_as(parameter))
 

@@ -57,7 +57,7 @@ class _Distributed(Optimizer):
         if self._exchanged is None and is_initialized() and size() > 1 and options.members.included():
             reducer = self._exchanged = GradientReducer(parameters_of(self), *self._wrapper_args)
             # Scripts also step through the original optimiser, or through one inside it, as with SAM.
-            inner = [one for one in vars(self).values() if isinstance(one, Optimizer)]
+            inner = [value for value in vars(self).values() if isinstance(value, Optimizer)]
             reducer.sees_steps = bool(inner)
             for optimizer in (self, *inner):
                 if hasattr(optimizer, "_optimizer_step_post_hooks"):  # Some wrappers skip torch's __init__.
@@ -163,7 +163,8 @@ class _Distributed(Optimizer):
             job[METHOD] = compression.method.saved()
         elif isinstance(compression, Encoding) and compression.corrected:
             job[METHOD] = CORRECTED
-        return (SavedResiduals(job) if self._gradients is None else self._gradients.save(job)).to_dict()
+        residuals = SavedResiduals(job) if self._gradients is None else self._gradients.save(job)
+        return residuals.to_dict()
 
     def load_compression_state(self, state: Mapping[str, Any]) -> None:
         """Continue from this rank's :meth:`compression_state`. Every rank must call this between steps.
@@ -177,14 +178,15 @@ class _Distributed(Optimizer):
         """
         compression = self._wrapper_args[0]
         job = self._job()
-        described = saved_compression(state)
-        if isinstance(compression, Compensated) and described.startswith(Compensated.__name__):
-            method = saved_compression(state, METHOD) or described
+        saved_description = saved_compression(state)
+        if isinstance(compression, Compensated) and saved_description.startswith(Compensated.__name__):
+            method = saved_compression(state, METHOD) or saved_description
             compression = self._resumed(compression, method)
-            job[COMPRESSION] = described
+            job[COMPRESSION] = saved_description
         elif isinstance(compression, Encoding):
             was_corrected = compression.compensates and saved_compression(state, METHOD) == CORRECTED
             compression = replace(compression, corrected=was_corrected and is_supported(self._given))
+
         saved = SavedResiduals.from_dict(state, job, parameters_of(self))
         self._wrapper_args = compression, *self._wrapper_args[1:]
         if self._gradients is not None:
@@ -204,7 +206,7 @@ class _Distributed(Optimizer):
             "the number of ranks": size(),
             "the rank": rank(),
             COMPRESSION: repr(compression) if isinstance(compression, Encoding) else "no codec",
-            "the parameters' layout": [list(layout_of(one)[1:]) for one in parameters_of(self)],
+            "the parameters' layout": [list(layout_of(parameter)[1:]) for parameter in parameters_of(self)],
         }
 
     def load_state_dict(self, state_dict: Any) -> None:
@@ -222,16 +224,17 @@ class _WithAdasum(Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step locally, then replace the update by the Adasum of all ranks'. Every rank must call this."""
         # torch also steps a frozen parameter that still has a gradient.
-        parameters = [one for one in parameters_of(self) if one.requires_grad or one.grad is not None]
-        before = [parameter.detach().clone() for parameter in parameters]
+        parameters = [param for param in parameters_of(self) if param.requires_grad or param.grad is not None]
+        old_values = [parameter.detach().clone() for parameter in parameters]
         loss = super().step(closure)
+
         compression = self._wrapper_args[0] if self._wrapper_args else Compression.none
         with torch.no_grad():
             steps = [
-                (parameter - old).contiguous() for parameter, old in zip(parameters, before, strict=True)
+                (parameter - old).contiguous() for parameter, old in zip(parameters, old_values, strict=True)
             ]
             steps = grouped_allreduce(steps, compression=compression, op=Adasum)
-            for parameter, old, step in zip(parameters, before, steps, strict=True):
+            for parameter, old, step in zip(parameters, old_values, steps, strict=True):
                 parameter.copy_(old.add_(step))
         return loss
 
@@ -257,12 +260,12 @@ def _check_names(optimizer: Optimizer, named: Iterable[tuple[str, Tensor]] | Non
             "model.named_parameters()."
         )
     names = [name for name, _ in pairs]
-    if twice := sorted({name for name in names if names.count(name) > 1}):
+    if duplicates := sorted({name for name in names if names.count(name) > 1}):
         raise ValueError(
-            f"Parameter names in named_parameters must be unique. Found duplicates: {few(twice)}"
+            f"Parameter names in named_parameters must be unique. Found duplicates: {few(duplicates)}"
         )
-    known = {id(parameter) for _, parameter in pairs}
-    if unnamed := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in known]:
+    named_ids = {id(parameter) for _, parameter in pairs}
+    if unnamed := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in named_ids]:
         shapes = few([tuple(parameter.shape) for parameter in unnamed])
         raise ValueError(
             "named_parameters was specified, but one or more model parameters were not named: those of "
@@ -309,9 +312,9 @@ class _Wrapper(Optimizer):
         def text(option: object) -> object:
             if isinstance(option, ReduceOptions):
                 return option.op.name
-            return (
-                repr(option) if isinstance(option, Encoding | str | int) else getattr(option, "__name__", "")
-            )
+            if isinstance(option, Encoding | str | int):
+                return repr(option)
+            return getattr(option, "__name__", "")
 
         options = filter(None, map(text, self._wrapper_args))
         return f"{self._mixin.__name__.lstrip('_')} {type(self).__name__}({', '.join(map(str, options))})"
@@ -324,7 +327,7 @@ class _Wrapper(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         self._given._opt_called = True
-        for gradient in (one.grad for one in parameters_of(self) if one.grad is not None):
+        for gradient in (param.grad for param in parameters_of(self) if param.grad is not None):
             vars(gradient)["applied_version"] = gradient._version  # An elastic commit need not copy it.
         return super().step(closure)
 
@@ -361,7 +364,8 @@ def _wrapped(
     bases = mixin, _Wrapper, type(optimizer)
     attributes = {"_given": optimizer, "_mixin": mixin, "_wrapper_args": wrapper_args}
     mixin.step.hooked = True  # type: ignore[attr-defined]  # the user's step already runs torch's hooks
-    wrapped = cast("Any", object.__new__(type(type(optimizer).__name__, bases, attributes)))
+    wrapper_class = type(type(optimizer).__name__, bases, attributes)
+    wrapped = cast("Any", object.__new__(wrapper_class))
     # A scheduler replaces `step` on the original instance, and that would bypass ours.
     wrapped.__dict__.update({name: value for name, value in vars(optimizer).items() if name != "step"})
     if neighbours is not None:
@@ -440,12 +444,14 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         ```
     """
     parameters = trainable_parameters(optimizer)
-    groups = num_groups or None if groups is None else groups
+    if groups is None:
+        groups = num_groups or None
     _check_names(optimizer, named_parameters)
     _check_groups(groups)
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)
     if isinstance(compression, Compensated) and compression.method.corrects:
         require_supported(optimizer)
+
     # Under gossip, only a compensated compression encodes gradients.
     if isinstance(compression, Compensated) or (isinstance(compression, Encoding) and topology is None):
         compression = replace(compression, compensates=delay_compensation is not False)
@@ -456,12 +462,15 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             watch.check_sparsity(
                 optimizer, compression.codec, "Compression.qtopk()", "Compression.compensated()"
             )
+
     if topology is not None:
-        mixing = topology, compression, op, process_set
-        return _wrapped(optimizer, WithNeighbours, mixing, ParameterMixer(parameters_of(optimizer), *mixing))
+        mixer_args = topology, compression, op, process_set
+        mixer = ParameterMixer(parameters_of(optimizer), *mixer_args)
+        return _wrapped(optimizer, WithNeighbours, mixer_args, mixer)
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())
         return _wrapped(optimizer, _WithAdasum, () if compression is Compression.none else (compression,))
+
     options = ReduceOptions(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
     if overlap is None:
         overlap = os.environ.get("HPC_FL_OVERLAP", "1") != "0"

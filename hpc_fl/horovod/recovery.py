@@ -55,7 +55,8 @@ class ElasticCall(Generic[T]):
         self._function = function
         self._group = world().group
         self._thread_hook = threading.excepthook
-        self._commits = self._repeats = 0
+        self._commits = 0
+        self._repeats = 0
         self._verdict = Verdict()
         self._error: Exception | None = None
         self._is_first = True
@@ -64,7 +65,7 @@ class ElasticCall(Generic[T]):
     def run(self) -> T:
         """Return the function's result. See :func:`hpc_fl.horovod.elastic.run` for the exceptions."""
         group = self._group
-        outer = world().call
+        outer_call = world().call
         self._ask_state("save")
         try:
             return run_elastic(self._membership(), self._attempt, Replicas(private=True))
@@ -78,9 +79,10 @@ class ElasticCall(Generic[T]):
             raise
         finally:
             if is_initialized():
-                world().call = outer
+                world().call = outer_call
             if group is not None:
                 group.store.idle = True
+
         if error is None:
             return self._result
         vars(error)["left_elastic_call"] = True  # If the script does not catch it, guard.drops_out applies.
@@ -100,7 +102,7 @@ class ElasticCall(Generic[T]):
             survives = runtime.ulfm() or runtime.is_torch(transport)
             return UlfmMembership(transport) if survives else FixedMembership(transport)
         if group.closed:
-            raise RunEndedError("the elastic run has already ended", 1, finished=True)
+            raise RunEndedError("the elastic run has already ended", code=1, finished=True)
         try:
             if group.is_current(transport):
                 _together("start of the elastic function")
@@ -132,8 +134,9 @@ class ElasticCall(Generic[T]):
             raise
         except (HorovodInternalError, DeadRanksError) as error:
             self._error = error
-            is_fault = attempt.membership.broken or any(one.lost for one in world().engines.values())
-            self._repeats += not (is_fault or isinstance(error, DeadRanksError))
+            is_fault = attempt.membership.broken or any(engine.lost for engine in world().engines.values())
+            if not (is_fault or isinstance(error, DeadRanksError)):
+                self._repeats += 1
             if self._group is not None and self._repeats >= _MOST_REPEATS:
                 raise _Escape(error) from None
             raise DeadRanksError(str(error), ()) from error
@@ -144,14 +147,16 @@ class ElasticCall(Generic[T]):
     def _check_ranks(self, attempt: Attempt, group: ScriptMembership) -> None:
         """Raise ConfigError if this rank's state cannot be sent, or does not fit that of the survivors."""
         attempt.failures.tried = self._has_state or group.calls > 1
-        mine = {"number of calls of elastic functions": group.calls} | (self._ask_state("_describe") or {})
-        everyone = allgather_json(attempt.transport, [group.calls, self._has_state, mine])
-        expected: Mapping[str, object] = max(everyone, key=lambda one: one[:2])[2]
-        for name in {**expected, **mine}:
-            if mine.get(name) != expected.get(name):
+        facts = {"number of calls of elastic functions": group.calls} | (self._ask_state("_describe") or {})
+        reports = allgather_json(attempt.transport, [group.calls, self._has_state, facts])
+
+        # The reference is a rank with the most calls, and among those one that has the state.
+        expected: Mapping[str, object] = max(reports, key=lambda one: one[:2])[2]
+        for name in {**expected, **facts}:
+            if facts.get(name) != expected.get(name):
                 attempt.failures.tried = False
                 raise ConfigError(
-                    f"this worker's {name} is {mine.get(name, 'missing')}, but the run has "
+                    f"this worker's {name} is {facts.get(name, 'missing')}, but the run has "
                     f"{expected.get(name, 'none')}. Workers need the same script, model and options, and can "
                     "join only during the first call of an elastic function."
                 )
@@ -176,6 +181,7 @@ class ElasticCall(Generic[T]):
                 self._restart(transport)
             self._report(transport)
             self._state.on_reset()
+
         world().call = self
         self._state.sync()
         self._commits = 0 if choice is None else choice.round
@@ -235,6 +241,7 @@ class ElasticCall(Generic[T]):
             return False
         flags = group.joining, group.stop is not None, group.store_lost
         table = _together("check_host_updates", partial(allgather_integers, self._turn.transport, *flags))
+        # The table has a row of flags for each rank. A lost store counts only if all ranks have lost it.
         return bool(table[:, :2].any() or table[:, 2].all())
 
 
