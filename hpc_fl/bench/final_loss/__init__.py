@@ -81,10 +81,12 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         return [Run(case.task, source, steps, factor, seed, None, nodes=case.nodes) for seed in seeds]
 
     def results_of(case: Case) -> dict[float | None, list[Result]]:
-        runs = [replace(plain, saving=one) for one in (None, *case.savings) for plain in plain_runs(case)]
+        runs = [
+            replace(plain, saving=saving) for saving in (None, *case.savings) for plain in plain_runs(case)
+        ]
         results: dict[float | None, list[Result]] = {}
-        for one, result in zip(runs, _stored_or_trained(case, runs, opts["results"]), strict=True):
-            results.setdefault(one.saving, []).append(result)
+        for training_run, result in zip(runs, _stored_or_trained(case, runs, opts["results"]), strict=True):
+            results.setdefault(training_run.saving, []).append(result)
         return results
 
     for case in track({str(case): case for case in cases}):
@@ -103,7 +105,7 @@ def _savings(text: str) -> list[float]:
         savings = [float(word) for word in text.split(",") if word]
     except ValueError:
         savings = [0.0]
-    if not all(1 <= one <= 1 / LEAST_RATIO for one in savings):
+    if not all(1 <= saving <= 1 / LEAST_RATIO for saving in savings):
         raise ConfigError(f"saving: got {text}, expected numbers from 1 to {1 / LEAST_RATIO:g}")
     return savings
 
@@ -111,48 +113,51 @@ def _savings(text: str) -> list[float]:
 def _cases(task: str, savings: Sequence[float], opts: BenchmarkOptions) -> list[Case]:
     """Return all savings at the tuned rate, and the first saving at other rates, nodes and ranks."""
     nodes, *more_nodes = opts.numbers("nodes") or (1,)
-    more_ranks = [int(one) for one in opts.names("simulated", _SIMULATED_RANKS)]
+    more_ranks = [int(count) for count in opts.names("simulated", _SIMULATED_RANKS)]
     if opts["where"] not in _WHERE:
         raise ConfigError(f"where: got {opts['where']!r}, expected one of {', '.join(_WHERE)}")
     base = Case(task, 100, (), nodes, is_simulated=opts["where"] == "simulation")
-    general = [one for one in savings if one <= _MOST_FOR_ANY_OPTIMIZER]
+    general = [saving for saving in savings if saving <= _MOST_FOR_ANY_OPTIMIZER]
     if base.is_simulated and not (TASKS[task].runs_under_vmap and general == savings):
         raise ConfigError(
             f"where: a simulation cannot run decoder, minilm or savings above {_MOST_FOR_ANY_OPTIMIZER}. "
             "Leave them out of task and saving, or pass where=ddp."
         )
+
     if not savings:
-        return [replace(base, percent=one) for one in opts.numbers("lr")]
+        return [replace(base, percent=percent) for percent in opts.numbers("lr")]
     if task == "muon" and general != savings:
         say(f"muon: savings above {_MOST_FOR_ANY_OPTIMIZER} do not support this optimiser, and are skipped")
         savings = general
-    first = replace(base, savings=savings[:1])
+
+    first_saving = replace(base, savings=savings[:1])
     cases = [
-        replace(base, savings=savings) if one == 100 else replace(first, percent=one)
-        for one in opts.numbers("lr")
+        replace(base, savings=savings) if percent == 100 else replace(first_saving, percent=percent)
+        for percent in opts.numbers("lr")
     ]
-    cases += [replace(first, nodes=one) for one in more_nodes]
+    cases += [replace(first_saving, nodes=count) for count in more_nodes]
     if TASKS[task].has_global_batch:
-        cases += [Case(task, 100, general[:1], is_simulated=True, more_ranks=one) for one in more_ranks]
+        cases += [Case(task, 100, general[:1], is_simulated=True, more_ranks=count) for count in more_ranks]
     return [case for case in cases if case.savings]
 
 
 def _stored_or_trained(case: Case, runs: Sequence[Run], folder: str) -> list[Result]:
     """Return the result of each run, after training and storing those that the folder lacks."""
     stored = StoredRuns(folder, case.ranks, simulated=case.is_simulated)
-    known = [stored.get(one) for one in runs]
-    missing = [one for one, result in zip(runs, known, strict=True) if result is None]
+    known = [stored.get(run) for run in runs]
+    missing = [run for run, result in zip(runs, known, strict=True) if result is None]
+
     trained: list[Result] = []
     if case.is_simulated:
-        for one in missing:
-            trained.append(simulate_compression(one, case.ranks))
-            stored.put(one, trained[-1])
+        for training_run in missing:
+            trained.append(simulate_compression(training_run, case.ranks))
+            stored.put(training_run, trained[-1])
     elif missing:
         # The workers store each run too, but under another key if the code has changed meanwhile.
-        described = [asdict(one) for one in missing]
+        described = [asdict(run) for run in missing]
         timeout = SECONDS_PER_RUN * len(missing)
-        found = run_worker(train_each, described, folder, where=case.ranks, timeout=timeout)
-        trained = [Result(*fields) for fields in found]
+        answers = run_worker(train_each, described, folder, where=case.ranks, timeout=timeout)
+        trained = [Result(*fields) for fields in answers]
     return [result or trained.pop(0) for result in known]
 
 
@@ -167,25 +172,29 @@ def records(
     case: Case, saving: float, seeds: Sequence[int], results: Mapping[float | None, Sequence[Result]]
 ) -> list[Record]:
     """Return the records of each seed's loss, the mean loss and the bytes. None indexes DDP's results."""
-    ours = results[saving]
+    compressed = results[saving]
     dense = results[None]
     task = TASKS[case.task]
-    each = None
-    mean = target_of(case.task, saving)
-    if mean and case.percent != 100 and task.tolerance < _OTHER_RATE_TARGET:
-        each = _OTHER_RATE_TARGET
-        mean = None
-    losses = [(f"seed {seed}", a.loss, b.loss, each) for seed, a, b in zip(seeds, ours, dense, strict=True)]
-    losses.append(("mean", _mean_loss(ours), _mean_loss(dense), mean))
+    seed_target = None
+    mean_target = target_of(case.task, saving)
+    if mean_target and case.percent != 100 and task.tolerance < _OTHER_RATE_TARGET:
+        seed_target = _OTHER_RATE_TARGET
+        mean_target = None
+    losses = [
+        (f"seed {seed}", result.loss, baseline.loss, seed_target)
+        for seed, result, baseline in zip(seeds, compressed, dense, strict=True)
+    ]
+    losses.append(("mean", _mean_loss(compressed), _mean_loss(dense), mean_target))
+
     title = f"{case}, 1/{saving:g}"
-    sent = max(one.sent for one in ours)
-    float32 = ours[0].dense
+    sent = max(result.sent for result in compressed)
+    float32 = compressed[0].dense
     # A ratio leaves no room for the headers of the other tasks' messages, which have a few kilobytes.
     share = 1 / saving if case.task in _LARGE_TASKS else None
     return [
         *(
-            Record.of(f"{title}: {name}", a, "DDP", b, target, unit=task.unit, ranks=case.ranks)
-            for name, a, b, target in losses
+            Record.of(f"{title}: {name}", loss, "DDP", dense_loss, target, unit=task.unit, ranks=case.ranks)
+            for name, loss, dense_loss, target in losses
         ),
         Record.of(f"{title}: bytes", sent, "DDP", float32, share, unit="B", ranks=case.ranks),
         Record.of(f"{title}: bytes", sent, "DDP in bf16", float32 / 2, None, unit="B", ranks=case.ranks),
@@ -201,7 +210,8 @@ def paired_records(
     """
     ours = results[case.savings[0]]
     loss = _mean_loss(theirs)
-    differences = [a.loss - b.loss for a, b in zip(ours, theirs, strict=True)]
+    differences = [result.loss - rival.loss for result, rival in zip(ours, theirs, strict=True)]
+    # 1 + 2 (standard error of the differences) / (the codec's loss)
     target = 1 + 2 * stdev(differences) / len(differences) ** 0.5 / loss
     fields = {"unit": TASKS[case.task].unit, "ranks": case.ranks}
     return [
@@ -221,4 +231,4 @@ def _rate_record(case: Case, dense: Sequence[Result], tuned: Sequence[Result]) -
 
 
 def _mean_loss(results: Sequence[Result]) -> float:
-    return fmean(one.loss for one in results)
+    return fmean(result.loss for result in results)

@@ -52,7 +52,8 @@ def train_job(job: Job, model: nn.Module, state: CompressionState | None, transp
         model.zero_grad()
         model(*batch).backward()
         job.step(done)
-    totals = np.zeros(4)
+
+    totals = np.zeros(4)  # the sum of the losses, the samples, the bytes sent and the dense bytes
     with torch.no_grad():
         for batch in job.held_out[transport.rank :: transport.size]:
             totals[:2] += len(batch[0]) * np.array([float(job.model(*batch)), 1.0])

@@ -32,11 +32,12 @@ def simulate_compression(run: Run, ranks: int) -> Result:
         codec = Method.within(1 / run.saving).for_optimizer(job.optimizers).codec
     else:
         return Result(simulate(run, ranks, None), 0, 0)
+
     ledgers = [Ledger() for _ in range(ranks)]
     loss = simulate(run, ranks, lambda one: reduction(one, codec, ledger=ledgers[one.rank]).allreduce)
-    size = sum(one.nbytes for one in job.model.parameters())
+    model_bytes = sum(param.nbytes for param in job.model.parameters())
     # The ranks of a ring allreduce together send the buffer 2 (ranks - 1) times.
-    return Result(loss, sum(one.total for one in ledgers), 2 * (ranks - 1) * size * run.steps)
+    return Result(loss, sum(ledger.total for ledger in ledgers), 2 * (ranks - 1) * model_bytes * run.steps)
 
 
 def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None) -> float:
@@ -45,11 +46,15 @@ def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None
     for rank in range(ranks):
         torch.manual_seed(run.seed)
         jobs.append(TASKS[run.task].job(run, rank, ranks))
-    job, batches = jobs[0], zip(*(one.batches for one in jobs), strict=True)
+    job = jobs[0]
+    batches = zip(*(rank_job.batches for rank_job in jobs), strict=True)
+
+    # Each rank has a row of gradients. The optimiser reads rank 0's.
     parameters = list(job.model.parameters())
-    gradients = torch.empty(ranks, sum(one.numel() for one in parameters))
-    for one, part in zip(parameters, torch.split(gradients[0], [*map(torch.numel, parameters)]), strict=True):
-        one.grad = part.view_as(one)
+    gradients = torch.empty(ranks, sum(param.numel() for param in parameters))
+    sizes = [*map(torch.numel, parameters)]
+    for param, part in zip(parameters, torch.split(gradients[0], sizes), strict=True):
+        param.grad = part.view_as(param)
 
     def train(transport: Transport) -> None:
         """Rank 0 does the computing of all ranks, and the others only take part in the reduction."""
@@ -74,9 +79,9 @@ def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None
 def _gradients_of(model: nn.Module, batches: Sequence[Sequence[Tensor]]) -> Tensor:
     """Return the flat gradient of each rank's batch, as (ranks, n)."""
     copies = {
-        name: one.detach().expand(len(batches), *one.shape).requires_grad_()
-        for name, one in model.named_parameters()
+        name: param.detach().expand(len(batches), *param.shape).requires_grad_()
+        for name, param in model.named_parameters()
     }
     stacked = tuple(torch.stack(column) for column in zip(*batches, strict=True))
     losses = vmap(lambda weights, batch: functional_call(model, weights, batch))(copies, stacked)
-    return torch.cat([one.flatten(1) for one in torch.autograd.grad(losses.sum(), [*copies.values()])], 1)
+    return torch.cat([grad.flatten(1) for grad in torch.autograd.grad(losses.sum(), [*copies.values()])], 1)

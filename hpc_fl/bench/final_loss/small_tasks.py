@@ -37,7 +37,7 @@ def _batches(
         rows = torch.randint(n, (size,), generator=random).tensor_split(ranks)[rank]
         if not iid:
             rows = rows // ranks + n // ranks * rank
-        yield [one[rows] for one in train]
+        yield [column[rows] for column in train]
 
 
 def _schedule(run: Run) -> Callable[[int], float]:
@@ -57,6 +57,7 @@ class _Block(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
+        # Each is (batch, heads, tokens, width / heads).
         query, key, value = self.qkv(self.norm(x)).unflatten(-1, (3, 2, -1)).permute(2, 0, 3, 1, 4)
         future = torch.full((x.shape[1],) * 2, -1e4).triu(1)
         weights = (query @ key.mT / query.shape[-1] ** 0.5 + future).softmax(-1)
@@ -93,7 +94,9 @@ def _decoder(run: Run, lr: float, rank: int, ranks: int, *, muon: bool = False) 
     optimizers: list[Optimizer]
     if muon:
         rest = dict(model.named_parameters())
-        hidden = [rest.pop(name) for name, one in list(rest.items()) if "blocks" in name and one.ndim == 2]
+        hidden = [
+            rest.pop(name) for name, param in list(rest.items()) if "blocks" in name and param.ndim == 2
+        ]
         optimizers = [torch.optim.Muon(hidden, lr), AdamW(rest.values(), _MUON_REST_LR, fused=True)]
     else:
         optimizers = [AdamW(model.parameters(), lr, fused=True)]
@@ -135,7 +138,7 @@ def _locate_images(options: Mapping[str, str]) -> list[str]:
 def _convolutional(run: Run, lr: float, rank: int, ranks: int, *, iid: bool) -> Job:
     def stage(inputs: int, outputs: int) -> list[nn.Module]:
         norm = nn.BatchNorm2d(outputs, track_running_stats=False)
-        return [nn.Conv2d(inputs, outputs, 3, 2, 1, bias=False), norm, nn.ReLU()]
+        return [nn.Conv2d(inputs, outputs, kernel_size=3, stride=2, padding=1, bias=False), norm, nn.ReLU()]
 
     head = nn.Flatten(), nn.Linear(512, 32), nn.ReLU(), nn.Linear(32, 10)
     model = CrossEntropy(nn.Sequential(*stage(1, 16), *stage(16, 32), *head))
@@ -195,9 +198,10 @@ def synthetic(kind: Callable[[], nn.Module], data: Callable[[], Columns], size: 
     """Return the ``build`` of a task that trains with AdamW, on global batches of ``size`` rows."""
 
     def build(run: Run, lr: float, rank: int, ranks: int) -> Job:
-        model, batches = kind(), _batches([one[HELD_OUT:] for one in data()], size, run, rank, ranks)
+        model = kind()
+        batches = _batches([column[HELD_OUT:] for column in data()], size, run, rank, ranks)
         optimizer = AdamW(model.parameters(), lr, fused=True)
-        return Job(model, [optimizer], _schedule(run), batches, [[one[:HELD_OUT] for one in data()]])
+        return Job(model, [optimizer], _schedule(run), batches, [[column[:HELD_OUT] for column in data()]])
 
     return build
 

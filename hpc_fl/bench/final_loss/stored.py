@@ -39,7 +39,7 @@ class StoredRuns:
 
 
 def _key(run: Run) -> dict[str, Any]:
-    key = asdict(run) | {"sources": [_content_of(one) for one in run.sources]}
+    key = asdict(run) | {"sources": [_content_of(source) for source in run.sources]}
     key["lr"] = f"{TASKS[run.task].lr * key.pop('lr_factor'):.6g}"
     if run.saving is None and not run.codec:
         return key | {"nodes": 1}  # DDP's own allreduce knows no nodes.

@@ -28,14 +28,14 @@ CODECS: Final[Mapping[str, Codec]] = {
 def _cnn(run: Run, lr: float, rank: int, ranks: int) -> Job:
     data = digits()
     (x, y), held_out = (
-        [torch.from_numpy(one) for one in split.rows(np.arange(first, len(split), stride))]
+        [torch.from_numpy(column) for column in split.rows(np.arange(first, len(split), stride))]
         for split, first, stride in ((data.train, rank, ranks), (data.test, 0, 1))
     )
     model = CrossEntropy(cnn(tuple(x.shape[1:]), 10))
     rows = torch.from_numpy(np.random.default_rng((run.seed, rank)).integers(len(x), size=(run.steps, 16)))
     optimizer = SGD(model.parameters(), lr, momentum=0.9, weight_decay=5e-4)
     schedule = partial(cosine, steps=run.steps)
-    return Job(model, [optimizer], schedule, ((x[one], y[one]) for one in rows), [held_out])
+    return Job(model, [optimizer], schedule, ((x[batch], y[batch]) for batch in rows), [held_out])
 
 
 def _task_of(kind: type[Workload], ranks: int, sizes: protocol.Task, lr: float) -> Task:
@@ -43,7 +43,8 @@ def _task_of(kind: type[Workload], ranks: int, sizes: protocol.Task, lr: float) 
 
     def build(run: Run, peak: float, rank: int, size: int) -> Job:
         workload = kind(replace(sizes, steps=run.steps, patience=1), run.sources)
-        batches, held_out = workload.batches(rank, size, run.seed, run.steps), workload.evaluation("held_out")
+        batches = workload.batches(rank, size, run.seed, run.steps)
+        held_out = workload.evaluation("held_out")
         model, optimizer = workload.build(run.seed, peak)
         return Job(model, [optimizer], workload.schedule, batches, held_out, workload.max_norm)
 

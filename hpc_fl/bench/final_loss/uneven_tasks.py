@@ -33,7 +33,8 @@ class _Series(nn.Module):
 def _series() -> Columns:
     """Return noisy series whose sizes range from 1 to 1,000. The held-out rows count all series alike."""
     random = torch.Generator().manual_seed(0)
-    normal, uniform = (partial(draw, generator=random) for draw in (torch.randn, torch.rand))
+    normal = partial(torch.randn, generator=random)
+    uniform = partial(torch.rand, generator=random)
     time = 2 * uniform(_ROWS) - 1
     basis = torch.stack([torch.ones(_ROWS), time, (6 * time).sin(), (6 * time).cos()], 1)
     size = (10 ** (3 * uniform(_SERIES))).repeat(_ROWS, 1)

@@ -51,15 +51,15 @@ def _digits(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _defaults(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     grid = defaults.Grid(
-        Path(opts["fashion"]),
-        opts.names("models", defaults.MODELS),
-        opts.names("partitions", defaults.PARTITIONS),
-        opts.names("graphs", defaults.TARGETS),
-        opts.names("codecs", defaults.CODECS),
-        opts.numbers("seeds", 0),
-        _number(opts, "parties", 16, least=2),
-        _number(opts, "rounds", 30),
-        opts.number("steps") if opts["steps"] else None,
+        root=Path(opts["fashion"]),
+        models=opts.names("models", defaults.MODELS),
+        partitions=opts.names("partitions", defaults.PARTITIONS),
+        graphs=opts.names("graphs", defaults.TARGETS),
+        codecs=opts.names("codecs", defaults.CODECS),
+        seeds=opts.numbers("seeds", 0),
+        parties=_number(opts, "parties", 16, least=2),
+        rounds=_number(opts, "rounds", 30),
+        steps=opts.number("steps") if opts["steps"] else None,
     )
     return defaults.records_of(grid, opts.number("jobs"))
 
@@ -85,10 +85,11 @@ def _adam(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 
 def _stragglers(opts: BenchmarkOptions) -> Iterator[list[Record]]:
-    sizes = _number(opts, "parties", 16, least=2), _number(opts, "rounds", 100)
+    parties = _number(opts, "parties", 16, least=2)
+    rounds = _number(opts, "rounds", 100)
     rates = [thousandths / 1000 for thousandths in opts.numbers("rates", 1)]
     return stragglers.records_of(
-        stragglers.Setting(opts["fashion"], *sizes, opts.number("sleep") / 1000, rates),
+        stragglers.Setting(opts["fashion"], parties, rounds, opts.number("sleep") / 1000, rates),
         opts.names("methods", stragglers.METHODS),
         opts.names("partitions", stragglers.PARTITIONS),
         opts.numbers("seeds", 0),
@@ -106,8 +107,9 @@ def _lab(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     peers = (HOROVOD,) if opts["peers"] != "0" else ()
     schemes = opts.names("schemes", LAB)
     present = [peer for peer in peers if installed(peer)]
-    turns = opts.number("times"), opts.number("warmup")
-    series = Series(opts.number("n", 8), schemes, present, *turns, wire=True, cases=cases.__name__)
+    times = opts.number("times")
+    warmup = opts.number("warmup")
+    series = Series(opts.number("n", 8), schemes, present, times, warmup, wire=True, cases=cases.__name__)
     for _ in track({"lab: exchanges with neighbours": series}):
         with NetLab(opts.number("hosts", 2), opts["rate"]) as lab:
             timings = timings_of(series, lab)
@@ -117,8 +119,11 @@ def _lab(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 def _small(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     exchanges = opts.number("exchanges")
     block = min(_BLOCK, exchanges)
-    turns = exchanges // block, 1, block
-    series = Series(SMALL, tuple(SHORT), (SENDRECV,), *turns, cases=cases.__name__, statistic="mean")
+    times = exchanges // block
+    warmup = 1
+    series = Series(
+        SMALL, tuple(SHORT), (SENDRECV,), times, warmup, block, cases=cases.__name__, statistic="mean"
+    )
     for _ in track({"small: exchanges of 4 KB": series}):
         yield records_of(Place("local", None), timings_of(series, 2), (SENDRECV,), SHORT)
 

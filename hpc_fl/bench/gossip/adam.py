@@ -121,7 +121,7 @@ def train(workload: SmallDecoder, arguments: Mapping[str, Any], seed: int) -> li
         total = torch.stack([len(batch[0]) * model(*batch) for batch in batches]).sum()
         return float(hvd.allreduce(total)) / sum(len(batch[0]) for batch in batches)
 
-    own = held_out_loss()
+    before_consensus = held_out_loss()
     if "topology" in arguments:
         distributed.consensus()
-    return [own, held_out_loss()]
+    return [before_consensus, held_out_loss()]

@@ -64,8 +64,10 @@ def sent(graph: Graph, codec: Codec = Identity()) -> Callable[[int, int], float]
     """Return a function of (n, ranks) that gives the bytes that the busiest rank sends in a gossip round."""
 
     def formula(n: int, ranks: int) -> float:
-        matrix, placement, row = Schedule(graph(ranks)).matrix(0), _placement(ranks), codec.nbytes(n)
-        return max(gossip_bytes(matrix, placement, rank, row) for rank in range(ranks))
+        matrix = Schedule(graph(ranks)).matrix(0)
+        placement = _placement(ranks)
+        row_bytes = codec.nbytes(n)
+        return max(gossip_bytes(matrix, placement, rank, row_bytes) for rank in range(ranks))
 
     return formula
 

@@ -36,7 +36,7 @@ def kernel_records(n: int, times: int) -> Iterator[list[Record]]:
     for _ in track({"kernels: one party's exchange": n}):
         yield [Record(**run_worker(measure_exchange, n, times))]
         yield [Record(**run_worker(measure_estimate, min(n, RESNET_18), times, where=2))]
-        yield [Record(**one) for one in run_worker(measure_top_k, min(n, _TOP_K_ELEMENTS), times)]
+        yield [Record(**fields) for fields in run_worker(measure_top_k, min(n, _TOP_K_ELEMENTS), times)]
 
 
 def _processor_time(work: Callable[[], object], before: Callable[[], object] = lambda: None) -> float:
@@ -51,7 +51,9 @@ def measure_exchange(n: int, times: int) -> dict[str, Any]:
     with worker(threads=1) as (transport, _):
         mixer = LookaheadMixer(transport, Ledger(), (range(_RING),), OneBit(block=SIGN_BLOCK))
         mixer.agree(torch.zeros(n))
-        rows, updates, matrix = torch.zeros(_RING, n), torch.randn(_RING, n), Schedule(ring(_RING)).matrix(0)
+        rows = torch.zeros(_RING, n)
+        updates = torch.randn(_RING, n)
+        matrix = Schedule(ring(_RING)).matrix(0)
         mix = partial(_processor_time, lambda: mixer.mix(rows, matrix, 0), lambda: rows.add_(updates))
         out = torch.empty(n)
         add = partial(_processor_time, lambda: torch.add(rows[0], updates[0], out=out))
@@ -63,7 +65,8 @@ def measure_exchange(n: int, times: int) -> dict[str, Any]:
 def measure_top_k(n: int, times: int) -> list[dict[str, Any]]:
     """Time both top-k codecs against 1-bit on a ring that one rank hosts, and return the records as dicts."""
     with worker(threads=1) as (transport, _):
-        updates, matrix = torch.randn(_RING, n), Schedule(ring(_RING)).matrix(0)
+        updates = torch.randn(_RING, n)
+        matrix = Schedule(ring(_RING)).matrix(0)
 
         def timer(codec: Codec) -> Callable[[], float]:
             mixer = LookaheadMixer(transport, Ledger(), (range(_RING),), codec, rotates=codec.selects)
@@ -90,7 +93,9 @@ def measure_estimate(n: int, times: int) -> dict[str, Any]:
             transport, Ledger(), tuple((rank,) for rank in range(ranks)), OneBit(block=SIGN_BLOCK)
         )
         mixer.agree(torch.zeros(n))
-        rows, update, matrix = torch.zeros(1, n), torch.randn(n), Schedule(ring(ranks)).matrix(0)
+        rows = torch.zeros(1, n)
+        update = torch.randn(n)
+        matrix = Schedule(ring(ranks)).matrix(0)
         estimate = MeanEstimate(transport, Ledger(), compressed=n, exact=slice(n, None))
         estimate.restart(torch.zeros(n), torch.zeros(n))
         term = torch.zeros(n)
@@ -136,10 +141,16 @@ def measure_placement(times: int) -> dict[str, Any]:
             return one_round
 
         balanced = data.place([1] * config.parties, transport.size)
-        ours, theirs = interleave(rounds("blocks", None), rounds("balanced", balanced), times=times)
+        in_blocks, by_load = interleave(rounds("blocks", None), rounds("balanced", balanced), times=times)
         title = f"a round of a dense ring of {config.parties} parties"
         return asdict(
             Record.of(
-                title, ours, "placement by load alone", theirs, 0.65, n=_PLACED.params, ranks=transport.size
+                title,
+                in_blocks,
+                "placement by load alone",
+                by_load,
+                0.65,
+                n=_PLACED.params,
+                ranks=transport.size,
             )
         )

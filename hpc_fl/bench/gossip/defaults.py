@@ -113,8 +113,8 @@ class Accuracy(NamedTuple):
     def of_scores(cls, scores: Scores) -> "Accuracy":
         """Read one evaluation."""
         assert scores.accuracy is not None
-        own = scores.accuracy if scores.model_accuracy is None else scores.model_accuracy["mean"]
-        return cls(100 * scores.accuracy, 100 * own)
+        own_models = scores.accuracy if scores.model_accuracy is None else scores.model_accuracy["mean"]
+        return cls(100 * scores.accuracy, 100 * own_models)
 
 
 @dataclass(frozen=True)
@@ -140,19 +140,20 @@ class Grid:
         """Return the selected cases, each after its baselines."""
         graphs = [graph for graph in TARGETS if graph in self.graphs]
         baselines = [WITH_MOMENTUM[codec] for codec in self.codecs if codec in WITH_MOMENTUM]
-        return [
-            Case(model, partition, graph, codec)
-            for model, partition, graph in product(self.models, self.partitions, graphs)
-            for codec in (
-                DENSE,
-                *baselines * (graph in _STATIC),
-                *(codec for codec in self.codecs if codec in TARGETS[graph]),
-            )
-        ]
+        cases: list[Case] = []
+        for model, partition, graph in product(self.models, self.partitions, graphs):
+            codecs: list[str] = [DENSE]
+            if graph in _STATIC:
+                codecs += baselines
+            codecs += [codec for codec in self.codecs if codec in TARGETS[graph]]
+            cases += [Case(model, partition, graph, codec) for codec in codecs]
+        return cases
 
     def config(self, case: Case, seed: int) -> Config:
         """Return the configuration of one run, or raise :class:`ConfigError`."""
-        training = {**MODELS[case.model][1], **({"steps": self.steps} if self.steps else {})}
+        training = {**MODELS[case.model][1]}
+        if self.steps:
+            training["steps"] = self.steps
         # On one rank, only allgather compresses: it encodes each party's update, as a rank per party would.
         encodes = {"collective": "allgather"} if case.graph == ALLREDUCE and case.codec != DENSE else {}
         exchange = case.exchange() | encodes
@@ -182,6 +183,7 @@ def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
     by_seed = dict[Case, list[Accuracy]]()
     for case in cases:
         grid.config(case, 0)  # Refuse an invalid case before any run.
+
     pool = ProcessPoolExecutor(jobs, get_context("spawn"))
     try:
         pending = {
@@ -201,22 +203,22 @@ def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
 
 def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
     """Compare ``case`` with the dense run on its graph, and its own models with training alone."""
-    found = results[case]
+    measured = results[case]
     dense = results[case._replace(codec=DENSE)]
     alone = results.get(case._replace(graph=ALONE, codec=DENSE))
-    title = f"{case.model}, {case.partition}, " + (
-        "no mixing" if case.graph == ALONE else f"{case.graph}, {case.codec}"
-    )
+    exchange = "no mixing" if case.graph == ALONE else f"{case.graph}, {case.codec}"
+    title = f"{case.model}, {case.partition}, {exchange}"
     target = TARGETS[case.graph].get(case.codec)
     names = ("global model",) if case.graph == ALLREDUCE else ("mean model", "own models")
+
     records = []
-    for name, accuracy, baseline in zip(names, found, dense, strict=False):
+    for name, accuracy, baseline in zip(names, measured, dense, strict=False):
         lost = "" if case.codec == DENSE else f", loses {baseline - accuracy:.1f} points"
         allowed = "" if target is None else f" of {target:g}"
         records.append(Record.accuracy(f"{title}: {name}{lost}{allowed}", accuracy, DENSE, baseline, target))
     if alone is not None and case.codec != DENSE and case.graph != ALLREDUCE:
         records.append(
-            Record.accuracy(f"{title}: own models", found.own_models, "no mixing", alone.own_models, 0.0)
+            Record.accuracy(f"{title}: own models", measured.own_models, "no mixing", alone.own_models, 0.0)
         )
     return records
 
@@ -225,14 +227,13 @@ def paired_differences(case: Case, by_seed: Mapping[Case, Sequence[Accuracy]]) -
     """Yield the mean model's gain over each dense baseline, with its standard error over the seeds."""
     if case.codec != DENSE:
         for name in (DENSE, WITH_MOMENTUM.get(case.codec, "")):
-            ours, theirs = (
-                [one.mean_model for one in by_seed.get(key, ())] for key in (case, case._replace(codec=name))
-            )
-            if len(theirs) > 1:
-                gains = np.subtract(ours, theirs)
+            compressed = [accuracy.mean_model for accuracy in by_seed.get(case, ())]
+            baseline = [accuracy.mean_model for accuracy in by_seed.get(case._replace(codec=name), ())]
+            if len(baseline) > 1:
+                gains = np.subtract(compressed, baseline)
                 error = gains.std(ddof=1) / len(gains) ** 0.5
                 title = f"{', '.join(case)}: mean model, {gains.mean():+.1f} ± {error:.1f} points"
-                yield Record.accuracy(title, mean(ours), name, mean(theirs), None)
+                yield Record.accuracy(title, mean(compressed), name, mean(baseline), None)
 
 
 def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
@@ -251,7 +252,7 @@ def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
 def pooled_fashion(root: Path) -> Dataset:
     """Load the first samples of Fashion-MNIST, with each 2x2 pixels averaged."""
     whole = fashion_mnist(root)
-    (x, y) = whole.train.rows(np.arange(TRAIN_SAMPLES))
-    (x_test, y_test) = whole.test.rows(np.arange(TEST_SAMPLES))
+    x, y = whole.train.rows(np.arange(TRAIN_SAMPLES))
+    x_test, y_test = whole.test.rows(np.arange(TEST_SAMPLES))
     x, x_test = (images.reshape(-1, 1, 14, 2, 14, 2).mean((3, 5)) for images in (x, x_test))
     return from_arrays("fashion_mnist_14x14", x, y, x_test, y_test)

@@ -77,11 +77,13 @@ def records_of(cases: Sequence[str], runs: Runs, jobs: int) -> Iterator[list[Rec
     """Train the cases and their baselines, ``jobs`` runs at a time, and yield a record per comparison."""
     needed = dict.fromkeys(other for name in cases for other in (CASES[name].baseline, name) if other)
     results: dict[str, list[dict[str, Any]]] = {}
-    for name, some in _run(list(needed), runs, jobs):
-        results[name], case = some, CASES[name]
+    for name, by_seed in _run(list(needed), runs, jobs):
+        results[name] = by_seed
+        case = CASES[name]
         if case.baseline and name in cases:
             reference = CASES[case.baseline].title, results[case.baseline]
-            yield [runs.compared(f"{case.title}, {runs.rounds} rounds", some, reference, case.margin)]
+            yield [runs.compared(f"{case.title}, {runs.rounds} rounds", by_seed, reference, case.margin)]
+
     if {*CORRECTED_MARGINS, *CORRECTED} <= results.keys():
         best = max(CORRECTED, key=lambda name: sum(run["accuracy"] for run in results[name]))
         for plain, margin in CORRECTED_MARGINS.items():
@@ -104,9 +106,9 @@ def _run(names: Sequence[str], runs: Runs, jobs: int) -> Iterator[tuple[str, lis
     try:
         pending = {}
         for name in names:
-            some = [pool.submit(runs.run, seed, *fixed, *CASES[name].settings) for seed in runs.seeds]
-            pending[f"digits: {name}"] = name, some
-        for name, some in track(pending):
-            yield name, [run.result() for run in some]
+            futures = [pool.submit(runs.run, seed, *fixed, *CASES[name].settings) for seed in runs.seeds]
+            pending[f"digits: {name}"] = name, futures
+        for name, futures in track(pending):
+            yield name, [future.result() for future in futures]
     finally:
         pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.

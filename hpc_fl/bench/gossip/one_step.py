@@ -59,7 +59,7 @@ def measure(name: str, rounds: int, hidden: list[int]) -> dict[str, Any]:
         federation = session.federation
         store = session.parties.store
         module = copy.deepcopy(federation.model.module)
-        (x, y) = store[store.party_ids[0]]
+        x, y = store[store.party_ids[0]]
         optimizer = torch.optim.SGD(module.parameters(), settings["training"]["optimizer"]["lr"])
 
         def round_() -> None:
@@ -80,8 +80,16 @@ def measure(name: str, rounds: int, hidden: list[int]) -> dict[str, Any]:
         subjects = (partial(processor_time, work) for work in (round_, step))
         seconds = np.array(interleave(*subjects, times=rounds, warmup=3))
         transport.allreduce(seconds)
-        ours, plain = (seconds / ranks).tolist()
+        round_seconds, step_seconds = (seconds / ranks).tolist()
         title = f"processor time of a round with one step, {name}"
         return asdict(
-            Record.of(title, ours, "plain torch step", plain, target, n=federation.model.n, ranks=ranks)
+            Record.of(
+                title,
+                round_seconds,
+                "plain torch step",
+                step_seconds,
+                target,
+                n=federation.model.n,
+                ranks=ranks,
+            )
         )

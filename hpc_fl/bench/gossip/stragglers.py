@@ -127,9 +127,8 @@ class Setting:
 
     def sleeps(self, seed: int) -> NDArray[np.float64]:
         """Return the seconds (rounds, ranks) that follow local training."""
-        return self.median_sleep * np.random.default_rng(seed).lognormal(
-            0, SIGMA, (self.rounds, self.parties)
-        )
+        rng = np.random.default_rng(seed)
+        return self.median_sleep * rng.lognormal(0, SIGMA, (self.rounds, self.parties))
 
     def least_seconds(self, run: Run, rounds: int) -> float:
         """Return the time of the run's first ``rounds`` if only its sleeps took any, without overlap."""
@@ -138,6 +137,7 @@ class Setting:
         waits = Waits([edges_of(schedule, round_) for round_ in range(schedule.period or 1)])
         ends = np.zeros(self.parties)
         for round_, sleep in enumerate(self.sleeps(run.seed)[:rounds]):
+            # A rank's round ends when the slowest of the ranks that it waits for has slept.
             ends = (ends + sleep)[waits.members(round_, self.parties)].max(1)
             if (round_ + 1) % EVALUATE_EVERY == 0:
                 ends[:] = ends.max()
@@ -162,7 +162,8 @@ class _Race(Callback):
         return module
 
     def _step(self) -> None:
-        self._steps += self._has_begun
+        if self._has_begun:
+            self._steps += 1
         rounds, rest = divmod(self._steps, MODELS["mlp"][1]["steps"])
         if not rest and 0 < rounds <= len(self._sleeps):
             time.sleep(self._sleeps[rounds - 1])
@@ -179,7 +180,8 @@ class _Race(Callback):
 
 def _train(setting: Setting, run: Run, transport: Transport | None = None) -> Reached:
     """Train on one rank without sleeps, or on the ranks of ``transport`` with them."""
-    race = _Race(run.goal, () if transport is None else setting.sleeps(run.seed)[:, transport.rank].tolist())
+    sleeps = () if transport is None else setting.sleeps(run.seed)[:, transport.rank].tolist()
+    race = _Race(run.goal, sleeps)
     config = setting.config(run, 1 if transport is None else transport.size)
     data = pooled_fashion(Path(setting.root))
     with tempfile.TemporaryDirectory() as folder:
@@ -219,14 +221,13 @@ def tuned_runs(
             runs = [
                 Run(name, partition, seed, rate, goals[seed]) for rate, seed in product(setting.rates, seeds)
             ]
-            results = dict(
-                zip(runs, pool.map(_train_unless_diverged, [setting] * len(runs), runs), strict=True)
-            )
+            outcomes = pool.map(_train_unless_diverged, [setting] * len(runs), runs)
+            results = dict(zip(runs, outcomes, strict=True))
             by_rate = [{run: results[run] for run in runs if run.rate == rate} for rate in setting.rates]
             return min(
                 by_rate,
                 key=lambda tried: np.mean(
-                    [(one.rounds, -one.accuracy) for one in tried.values()], 0
+                    [(end.rounds, -end.accuracy) for end in tried.values()], 0
                 ).tolist(),
             )
 
@@ -267,43 +268,48 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
     by_method: dict[str, dict[Run, Reached]] = {}
     for run, reached in results.items():
         by_method.setdefault(run.method, {})[run] = reached
-    seconds = {name: fmean(one.seconds for one in runs.values()) for name, runs in by_method.items()}
+    seconds = {name: fmean(end.seconds for end in runs.values()) for name, runs in by_method.items()}
     baseline = min(seconds.keys() & {DENSE, ONE_BIT}, key=seconds.__getitem__)
 
     def per_round(name: str) -> NDArray[np.float64]:
         """Return the measured and the least seconds of a round."""
         runs = by_method[name]
         totals = np.sum(
-            [(one.seconds, setting.least_seconds(run, one.rounds)) for run, one in runs.items()], 0
+            [(end.seconds, setting.least_seconds(run, end.rounds)) for run, end in runs.items()], 0
         )
-        return np.asarray(totals / sum(one.rounds for one in runs.values()))
+        return np.asarray(totals / sum(end.rounds for end in runs.values()))
 
     for name, runs in by_method.items():
         first = next(iter(runs))
         is_gossip = "topology" in METHODS[name].get("exchange", {})
         title = f"{first.partition}, {name} at rate {first.rate:g}"
-        missed = [f"{run.goal - one.accuracy:.1f}" for run, one in runs.items() if one.accuracy < run.goal]
-        ends = ", ".join(f"{one.rounds} rounds in {one.seconds:.1f} s" for one in runs.values())
+        missed = [f"{run.goal - end.accuracy:.1f}" for run, end in runs.items() if end.accuracy < run.goal]
+        ends = ", ".join(f"{end.rounds} rounds in {end.seconds:.1f} s" for end in runs.values())
         has_momentum = name.startswith("quasi-global")
         time_target = _QUASI_GLOBAL_TARGET if has_momentum else _TIME_TARGET
+        shortfall = f", short by {', '.join(missed)} points" if missed else ""
         yield Record.of(
-            f"{title}: to {fmean(run.goal for run in runs):.1f}% ({ends})"
-            + (f", short by {', '.join(missed)} points" if missed else ""),
+            f"{title}: to {fmean(run.goal for run in runs):.1f}% ({ends}){shortfall}",
             seconds[name],
             baseline,
             seconds[baseline],
             time_target if is_gossip and has_targets else None,
             ranks=setting.parties,
-            bytes=round(fmean(one.sent for one in runs.values())),
+            bytes=round(fmean(end.sent for end in runs.values())),
             **({"holds": False} if missed and is_gossip and has_targets else {}),
         )
         if has_momentum and MOMENTUM in seconds:
             yield Record.of(title, seconds[name], MOMENTUM, seconds[MOMENTUM], None, ranks=setting.parties)
         if _is_plain_gossip(name):
-            (ours, our_least) = per_round(name).tolist()
-            (theirs, their_least) = per_round(ONE_BIT).tolist()
-            limit = our_least / their_least
+            gossip, gossip_least = per_round(name).tolist()
+            fedavg, fedavg_least = per_round(ONE_BIT).tolist()
+            limit = gossip_least / fedavg_least
             target = _OF_LIMIT * limit if has_targets else None
             yield Record.of(
-                f"{title}: a round (limit {limit:.2f})", ours, ONE_BIT, theirs, target, ranks=setting.parties
+                f"{title}: a round (limit {limit:.2f})",
+                gossip,
+                ONE_BIT,
+                fedavg,
+                target,
+                ranks=setting.parties,
             )

@@ -66,8 +66,11 @@ def records_of(
         runs = [GossipRun(codec, sum(_TENSORS), schedule, strategy) for codec in (Identity(), *CODECS)]
         dense, *losses = (fmean(_own_loss(run, strategy, seed, rounds) for seed in seeds) for run in runs)
         for run, loss in zip(runs[1:], losses, strict=True):
-            warns = any(warnings_of(run, choice := choose(run), measures_mixing=True))
-            title = f"{name}, {graph}, {run.codec.name}: {choice.rule}{', warns' * warns}"
+            choice = choose(run)
+            warns = any(warnings_of(run, choice, measures_mixing=True))
+            title = f"{name}, {graph}, {run.codec.name}: {choice.rule}"
+            if warns:
+                title += ", warns"
             yield [Record.of(title, loss, "dense", dense, None if warns else _TARGET, unit="loss")]
 
 
@@ -77,44 +80,50 @@ def _own_loss(run: GossipRun, strategy: Decentralised, seed: int, rounds: int) -
     rng = np.random.default_rng(seed)
     schedule = run.schedule
     choice = choose(run)
+
     features = rng.normal(size=(_TRAIN + _TEST, 20))
     labels = (np.tanh(features @ rng.normal(size=(20, 8)) / 3) @ rng.normal(size=(8, 4))).argmax(1)
     x = torch.tensor(features).float()
     y = torch.eye(4)[labels]
+
     parties = tuple(range(schedule.size))
-    share = _TRAIN // schedule.size
+    samples_per_party = _TRAIN // schedule.size
     rows = allocate_mixed_buffers(strategy, torch.tensor(rng.uniform(-0.2, 0.2, run.n)).float(), len(parties))
-    owns = [Own({name: of[party] for name, of in rows.items()}, {}) for party in parties]
-    for own in owns:
-        strategy.init(own)
-    hook = strategy.hook({party: owns[party].kept for party in parties})
+    states = [Own({name: buffer[party] for name, buffer in rows.items()}, {}) for party in parties]
+    for state in states:
+        strategy.init(state)
+    hook = strategy.hook({party: states[party].kept for party in parties})
     models = rows[MODEL]
+
     with ExitStack() as held:
         mixers: dict[str, Mixer] = {}
         for name in rows:
             make = choice.models if name == MODEL else choice.others
             where = (solo(), Ledger(), (parties,))
-            mixer = (
-                HierarchicalMixer(*where, groups=schedule.groups, inner=make)
-                if schedule.groups
-                else make(*where)
-            )
+            mixer: Mixer
+            if schedule.groups:
+                mixer = HierarchicalMixer(*where, groups=schedule.groups, inner=make)
+            else:
+                mixer = make(*where)
             mixers[name] = held.enter_context(closing(mixer))
         mixers[MODEL].agree(models[0])
+
         for round_ in range(rounds):
             local = models.clone()
-            drawn = rng.integers(share, size=(_STEPS, len(parties), _BATCH)) + share * np.c_[list(parties)]
+            first_samples = samples_per_party * np.c_[list(parties)]  # (parties, 1)
+            drawn = rng.integers(samples_per_party, size=(_STEPS, len(parties), _BATCH)) + first_samples
             for inputs, targets in zip(x[drawn], y[drawn], strict=True):
                 _, gradients = _loss_and_gradients(local, inputs, targets)
                 if hook is not None:
                     hook.gradient(parties, local, gradients, models)
                 local.sub_(gradients, alpha=_RATE)
-            for own, update in zip(owns, local.sub_(models), strict=True):
-                strategy.before_mixing(own, LocalWorkResult(update, _RATE * _STEPS))
+
+            for state, update in zip(states, local.sub_(models), strict=True):
+                strategy.before_mixing(state, LocalWorkResult(update, _RATE * _STEPS))
             for name, mixer in mixers.items():
                 mixer.mix(rows[name], schedule.matrix(round_), round_)
-            for own in owns:
-                strategy.after_mixing(own, own.model, _RATE * _STEPS)
+            for state in states:
+                strategy.after_mixing(state, state.model, _RATE * _STEPS)
     return float(_loss_and_gradients(models, x[_TRAIN:], y[_TRAIN:])[0])
 
 
@@ -125,6 +134,8 @@ def _loss_and_gradients(models: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, T
     second = second.reshape(-1, 4, 32).contiguous()
     hidden = (first @ x.mT).add_(first_bias[..., None]).relu_()
     log_probabilities = (second @ hidden).add_(second_bias[..., None]).log_softmax(1)
+
+    # The gradients by the logits, and by the hidden layer before its ReLU.
     outer = (log_probabilities.exp() - y.mT) / x.shape[-2]
     inner = (second.mT @ outer).mul_(hidden.sign())
     gradients = (inner @ x).flatten(1), inner.sum(2), (outer @ hidden.mT).flatten(1), outer.sum(2)

@@ -39,6 +39,7 @@ def records_of(seeds: Sequence[int], parties: int, rounds: int) -> Iterator[list
         measured = run_worker(measure, seeds, parties, rounds, folder, where=parties)
     accuracies = {case: Accuracy(*row[:2]) for case, row in zip(CASES, measured, strict=True)}
     sent = {case: row[2] for case, row in zip(CASES, measured, strict=True)}
+
     lines = ["", f"{'exchange':10}{'codec':8}{'mean model':>12}{'own models':>12}{'bytes/party/round':>19}"]
     for case in CASES:
         title = f"{case.graph}, {case.codec}: bytes of a party's round"
@@ -56,15 +57,15 @@ def records_of(seeds: Sequence[int], parties: int, rounds: int) -> Iterator[list
 
 def measure(seeds: Sequence[int], parties: int, rounds: int, folder: str) -> list[list[float]]:
     """Return each case's two accuracies and its bytes, averaged over the seeds. Every rank must call this."""
-    found = []
+    means = []
     for case in CASES:
         runs = []
         for seed in seeds:
             run_dir = Path(folder, f"{case.graph}-{case.codec}-{seed}")
             result = train(config_of(case, seed, parties, rounds, **_SETTINGS), run_dir=run_dir)
             runs.append([*Accuracy.of(result), _training_bytes(run_dir) / parties])
-        found.append([mean(values) for values in zip(*runs, strict=True)])
-    return found
+        means.append([mean(values) for values in zip(*runs, strict=True)])
+    return means
 
 
 def _training_bytes(run_dir: Path) -> float:

@@ -53,12 +53,14 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         raise ConfigError(f"{reason} Leave out the case link.")
     if find_spec("transformers") is None:
         raise HpcFlError('bench hsdp needs the package transformers: pip install "transformers>=5"')
+
     [source] = FromScratch.locate(TEXT, opts)
     for name in track({name: name for name in chosen}):
         # On DTensors, Muon takes the steps of muon in several times the time.
-        names = optimizers or [one for one in _RATES if name == "link" or one != "muon_dtensor"]
+        names = optimizers or [key for key in _RATES if name == "link" or key != "muon_dtensor"]
         steps = opts.number("steps")
-        yield from cases[name](opts, [Run(source, one, _RATES[one], _LOSS_WIDTH, steps) for one in names])
+        tuned = [Run(source, optimizer, _RATES[optimizer], _LOSS_WIDTH, steps) for optimizer in names]
+        yield from cases[name](opts, tuned)
 
 
 def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
@@ -66,19 +68,22 @@ def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     seeds = opts.numbers("seeds", 0)
     percents = opts.numbers("lr")
     plans = {
-        one.optimizer: (
-            [replace(one, seed=seed) for seed in seeds],
-            [replace(one, seed=seed, exchange=DEFAULT) for seed in seeds],
-            [replace(one, seed=seeds[0], lr=one.lr * percent / 100) for percent in percents],
+        base.optimizer: (
+            [replace(base, seed=seed) for seed in seeds],
+            [replace(base, seed=seed, exchange=DEFAULT) for seed in seeds],
+            [replace(base, seed=seeds[0], lr=base.lr * percent / 100) for percent in percents],
         )
-        for one in tuned
+        for base in tuned
     }
-    runs = [one for plan in plans.values() for some in plan for one in some]
-    found = run_worker(losses, [asdict(one) for one in runs], where=_RANKS, timeout=TIME_LIMIT * len(runs))
-    loss = dict(zip(runs, found, strict=True))
+    runs: list[Run] = []
+    for plain, compressed, other_rates in plans.values():
+        runs += [*plain, *compressed, *other_rates]
+
+    answers = run_worker(losses, [asdict(run) for run in runs], where=_RANKS, timeout=TIME_LIMIT * len(runs))
+    loss = dict(zip(runs, answers, strict=True))
     unigram = unigram_loss(runs[0].source)
-    for plain, ours, other_rates in plans.values():
-        yield _loss_records(loss, plain, ours, other_rates, unigram)
+    for plain, compressed, other_rates in plans.values():
+        yield _loss_records(loss, plain, compressed, other_rates, unigram)
 
 
 def _loss_records(
@@ -89,16 +94,16 @@ def _loss_records(
 
     fields: dict[str, Any] = {"unit": "nats", "ranks": _RANKS}
     least = loss[plain[0]]
-    mean = fmean(loss[one] for one in plain)
+    mean = fmean(loss[run] for run in plain)
     records = [record(PLAIN, mean, "a unigram model", unigram, _UNIGRAM_TARGET)]
-    for one in other_rates:
-        verdict = {"better": "higher", "holds": not loss[one] < least}  # A run that diverges is no better.
+    for trial in other_rates:
+        verdict = {"better": "higher", "holds": not loss[trial] < least}  # A run that diverges is no better.
         records.append(
-            record(f"{PLAIN} at {one.lr:g}", loss[one], f"at {plain[0].lr:g}", least, 1.0, **verdict)
+            record(f"{PLAIN} at {trial.lr:g}", loss[trial], f"at {plain[0].lr:g}", least, 1.0, **verdict)
         )
-    for one, dense in zip(ours, plain, strict=True):
-        records.append(record(f"{DEFAULT}: seed {one.seed}", loss[one], PLAIN, loss[dense], LOSS_TARGET))
-    return [*records, record(f"{DEFAULT}: mean", fmean(loss[one] for one in ours), PLAIN, mean, LOSS_TARGET)]
+    for trial, dense in zip(ours, plain, strict=True):
+        records.append(record(f"{DEFAULT}: seed {trial.seed}", loss[trial], PLAIN, loss[dense], LOSS_TARGET))
+    return [*records, record(f"{DEFAULT}: mean", fmean(loss[run] for run in ours), PLAIN, mean, LOSS_TARGET)]
 
 
 def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
@@ -106,26 +111,33 @@ def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     width = opts.number("width")
     steps = WARMUP + opts.number("times")
     runs = [
-        replace(one, width=width, layers=opts.number("layers"), steps=steps, exchange=name)
-        for one in tuned
-        for name in dict.fromkeys(chain(*_COMPARED[one.optimizer]))
+        replace(run, width=width, layers=opts.number("layers"), steps=steps, exchange=name)
+        for run in tuned
+        for name in dict.fromkeys(chain(*_COMPARED[run.optimizer]))
     ]
     with NetLab(HOSTS, opts["rate"]) as lab:
-        found = run_worker(costs, [asdict(one) for one in runs], where=lab, per_host=PER_HOST)
-    cost = {(one.optimizer, one.exchange): Cost(*fields) for one, fields in zip(runs, found, strict=True)}
-    for optimizer in (one.optimizer for one in tuned):
+        answers = run_worker(costs, [asdict(run) for run in runs], where=lab, per_host=PER_HOST)
+    cost = {(run.optimizer, run.exchange): Cost(*fields) for run, fields in zip(runs, answers, strict=True)}
+
+    for optimizer in (run.optimizer for run in tuned):
         records = []
         for name, baseline in _COMPARED[optimizer]:
             ours = cost[optimizer, name]
             base = cost[optimizer, baseline]
             title = f"{optimizer}, {name}"
             has_targets = baseline == PLAIN and name != NO_EXCHANGE
-            few, fast = (BYTES_TARGET, TIME_TARGET) if has_targets else (None, None)
+            bytes_target, time_target = (BYTES_TARGET, TIME_TARGET) if has_targets else (None, None)
             fields = {"n": ours.n, "ranks": _RANKS, "wire": ours.wire}
             records += [
                 Record.of(
-                    f"{title}: a host's bytes", ours.wire, baseline, base.wire, few, unit="B", **fields
+                    f"{title}: a host's bytes",
+                    ours.wire,
+                    baseline,
+                    base.wire,
+                    bytes_target,
+                    unit="B",
+                    **fields,
                 ),
-                Record.of(f"{title}: a step", ours.seconds, baseline, base.seconds, fast, **fields),
+                Record.of(f"{title}: a step", ours.seconds, baseline, base.seconds, time_target, **fields),
             ]
         yield records

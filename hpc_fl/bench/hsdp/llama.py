@@ -98,7 +98,8 @@ def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
     batches = text.batches(mesh.get_rank(), mesh.size(), run.seed, run.steps)
     # One batch for each rank, because a forward pass is a collective.
     columns = (
-        torch.cat(one).tensor_split(mesh.size()) for one in zip(*text.evaluation("held_out"), strict=True)
+        torch.cat(column).tensor_split(mesh.size())
+        for column in zip(*text.evaluation("held_out"), strict=True)
     )
     held_out = list(zip(*columns, strict=True))
     return Job(model, optimizers, partial(cosine, steps=run.steps), batches, held_out, text.max_norm), state
@@ -117,7 +118,7 @@ def _optimizers(run: Run, llama: Any, shards: DeviceMesh) -> list[Optimizer]:
 
 def _gathered_muon(shards: DeviceMesh, matrices: Sequence[Any], **options: Any) -> Optimizer:
     """Return torch's Muon on whole copies of the matrices, which the ranks of a host divide among them."""
-    wholes = [one.detach().full_tensor() for one in matrices]
+    wholes = [matrix.detach().full_tensor() for matrix in matrices]
 
     def gather(*_: object) -> None:
         for matrix, whole in zip(matrices, wholes, strict=True):

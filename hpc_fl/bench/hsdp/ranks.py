@@ -48,13 +48,13 @@ def _mesh() -> Iterator[tuple[Transport, DeviceMesh]]:
 
 def losses(runs: Sequence[Mapping[str, Any]]) -> list[float]:
     """Return the held-out loss of each run, given as the fields of a :class:`Run` (collective)."""
-    found = []
+    held_out_losses = []
     with _mesh() as (transport, mesh):
         for fields in runs:
             gc.collect()  # Hooks tie the previous run's model and optimiser into cycles.
             job, state = build(Run(**fields), mesh)
-            found.append(train_job(job, job.model, state, transport).loss)
-    return found
+            held_out_losses.append(train_job(job, job.model, state, transport).loss)
+    return held_out_losses
 
 
 def costs(runs: Sequence[Mapping[str, Any]]) -> list[Cost]:
@@ -66,8 +66,10 @@ def costs(runs: Sequence[Mapping[str, Any]]) -> list[Cost]:
         for state in filter(None, states):
             state.close()
     return [
-        Cost(median(own[:, 0]), int(min(own[:, 1])), sum(one.numel() for one in job.model.parameters()))
-        for job, own in zip(jobs, turns[WARMUP:].swapaxes(0, 1), strict=True)
+        Cost(
+            median(steps[:, 0]), int(min(steps[:, 1])), sum(param.numel() for param in job.model.parameters())
+        )
+        for job, steps in zip(jobs, turns[WARMUP:].swapaxes(0, 1), strict=True)
     ]
 
 

@@ -36,8 +36,8 @@ _METHODS: Final = dict.fromkeys((*map(str, TARGETS), *CODECS))
 
 
 def _case(codec: Codec, levels: int) -> Case:
-    made = reducing(lambda transport, ledger, _: reduction(transport, codec, ledger=ledger, levels=levels))
-    return Case(made, has_residual=True)
+    opened = reducing(lambda transport, ledger, _: reduction(transport, codec, ledger=ledger, levels=levels))
+    return Case(opened, has_residual=True)
 
 
 CASES: Final = {f"{name} {levels}": _case(CODECS[name], levels) for name in _ON_THE_LINK for levels in (1, 2)}
@@ -59,43 +59,53 @@ def _link(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         raise ConfigError(f"{reason} Leave out the case link.")
     series = Series(opts.number("n"), list(CASES), times=opts.number("times"), wire=True, cases=__name__)
     with NetLab(_NODES, opts["rate"]) as lab:
-        found = run_worker(measure_all, asdict(series), where=lab, per_host=_PER_NODE)
-    timings = {one["name"]: Timing(**one) for one in found}
+        answers = run_worker(measure_all, asdict(series), where=lab, per_host=_PER_NODE)
+    timings = {answer["name"]: Timing(**answer) for answer in answers}
+
     for name in _ON_THE_LINK:
-        one, two = (timings[f"{name} {levels}"] for levels in (1, 2))
-        assert one.wire is not None
-        assert two.wire is not None
+        one_level, two_levels = (timings[f"{name} {levels}"] for levels in (1, 2))
+        assert one_level.wire is not None
+        assert two_levels.wire is not None
         target = _BYTES_TARGETS.get(name)
-        fields = {"n": one.n, "ranks": _RANKS}
+        fields = {"n": one_level.n, "ranks": _RANKS}
         yield [
-            Record.of(f"{name}: a host's bytes", two.wire, _ONE_LEVEL, one.wire, target, unit="B", **fields),
-            Record.of(f"{name}: time", two.seconds, _ONE_LEVEL, one.seconds, 1.0, **fields),
+            Record.of(
+                f"{name}: a host's bytes",
+                two_levels.wire,
+                _ONE_LEVEL,
+                one_level.wire,
+                target,
+                unit="B",
+                **fields,
+            ),
+            Record.of(f"{name}: time", two_levels.seconds, _ONE_LEVEL, one_level.seconds, 1.0, **fields),
         ]
 
 
 def _levels(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Train with ``ddp.compress`` in one level and in two, on ranks that play two nodes."""
-    seeds, methods = opts.numbers("seeds", 0), opts.names("methods", _METHODS)
+    seeds = opts.numbers("seeds", 0)
+    methods = opts.names("methods", _METHODS)
     sources = {task: TASKS[task].locate(opts) for task in opts.names("task", TASKS)}
     for task, located in sources.items():
         plain = Run(task, located, _steps(opts, task), _lr_factor(task), 0, None, nodes=_NODES)
 
         def loss(run: Run) -> float:
             runs = [asdict(replace(run, seed=seed)) for seed in seeds]
-            found = run_worker(train_each, runs, where=_RANKS, timeout=SECONDS_PER_RUN * len(runs))
-            return fmean(Result(*fields).loss for fields in found)
+            answers = run_worker(train_each, runs, where=_RANKS, timeout=SECONDS_PER_RUN * len(runs))
+            return fmean(Result(*fields).loss for fields in answers)
 
         dense = loss(plain)
         fields = {"unit": TASKS[task].unit, "ranks": _RANKS}
         for method in track({f"{task}, {method}": method for method in methods}):
             saving = None if method in CODECS else float(method)
             chosen = replace(plain, saving=saving, codec="" if saving else method)
-            one, two = (loss(replace(chosen, levels=levels)) for levels in (1, 2))
+            one_level, two_levels = (loss(replace(chosen, levels=levels)) for levels in (1, 2))
             title = f"{task}, {f'1/{method}' if saving else method}: two levels"
             target = target_of(task, saving) if saving else None
             yield [
-                Record.of(title, two, _ONE_LEVEL, one, _LOSS_TARGET, **fields),
-                Record.of(title, two, "DDP", dense, target, **fields),
+                Record.of(title, two_levels, _ONE_LEVEL, one_level, _LOSS_TARGET, **fields),
+                Record.of(title, two_levels, "DDP", dense, target, **fields),
             ]
 
 
@@ -105,7 +115,7 @@ def _bounded(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     ranks = opts.number("ranks", 2)
     runs = [Run("cnn", [], _steps(opts, "cnn"), _lr_factor("cnn"), seed, None) for seed in seeds]
     losses = {
-        name: fmean(simulate(one, ranks, name) for one in runs)
+        name: fmean(simulate(run, ranks, name) for run in runs)
         for name in track({name: name for name in ("dense", "exact", "bounded")})
     }
     yield [
