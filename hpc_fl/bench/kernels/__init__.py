@@ -37,9 +37,15 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     machine = cases.machine_of(opts["device"], opts.number("threads"))
     gpu = machine.name == "cuda"
     sizes = opts.numbers("n") or (_GPU_N if gpu else (_CPU_N,))
-    kinds = ("gaussian", "heavy", "equal") if gpu else ("gaussian", "heavy", *(() if only else cases.TIES))
+    kinds = ["gaussian", "heavy"]
+    if gpu:
+        kinds.append("equal")
+    elif not only:
+        kinds.extend(cases.TIES)
+
     for n, kind in track({f"{kind} data, n = {n}": (n, kind) for n in sizes for kind in kinds}):
-        yield _compare_with_stream(machine, kind, n, times, peers and (gpu or kind not in cases.TIES), only)
+        with_peers = peers and (gpu or kind not in cases.TIES)
+        yield _compare_with_stream(machine, kind, n, times, with_peers, only)
     if not (gpu or only):
         more = {
             "short buffers": partial(_small, machine),
@@ -66,6 +72,7 @@ def _compare_with_stream(
     seconds = interleave(*map(update.timed, works), times=times)
     for backend in machine.backends.values():
         backend.check()
+
     bases = dict(zip(streams, seconds, strict=False))
     data = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind
     records = []
@@ -75,10 +82,14 @@ def _compare_with_stream(
         floor = operation.floor * n
         fields = {"bytes": round(floor), "bandwidth": round(floor) / took}
         fields["share"] = fields["bandwidth"] / reachable
-        baseline, baseline_seconds = (f"floor by {name}", floor / reachable) if gpu else (name, bases[name])
-        target = (
-            (operation.roofline_target and 1 / operation.roofline_target) if gpu else operation.stream_target
-        )
+        if gpu:
+            baseline = f"floor by {name}"
+            baseline_seconds = floor / reachable
+            target = operation.roofline_target and 1 / operation.roofline_target
+        else:
+            baseline = name
+            baseline_seconds = bases[name]
+            target = operation.stream_target
         title = ", ".join(filter(None, (operation.name, data, isa)))
         target = None if isa == _NO_VECTORS else target
         records.append(Record.of(title, took, baseline, baseline_seconds, target, **_size(n), **fields))
@@ -129,15 +140,20 @@ def _scaling(machine: KernelTarget, n: int, times: int) -> list[Record]:
     update = Update(machine, "gaussian", n)
     in_place, _ = machine.streams(update.g, update.e, update.out)[cases.IN_PLACE]
     threads = torch.get_num_threads()
-    results = [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
-    subjects = [_on_threads(update.timed(one.ours), count) for one in results for count in (2, 1)]
+    operations = [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
+    subjects = [
+        _on_threads(update.timed(operation.ours), count) for operation in operations for count in (2, 1)
+    ]
     seconds = interleave(*subjects, times=times)
     torch.set_num_threads(threads)
+
     records = []
-    for operation, two, one in zip(results, seconds[::2], seconds[1::2], strict=True):
+    for operation, two_threads, one_thread in zip(operations, seconds[::2], seconds[1::2], strict=True):
         target = None if operation.stream_target is None else _SCALING_TARGET
         records.append(
-            Record.of(f"{operation.name}, scaling", two, "one thread", one, target, n=n, threads=2)
+            Record.of(
+                f"{operation.name}, scaling", two_threads, "one thread", one_thread, target, n=n, threads=2
+            )
         )
     return records
 

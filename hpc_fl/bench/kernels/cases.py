@@ -173,7 +173,8 @@ def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) 
     """Build exact top-k with error feedback. ``speculative`` starts from a threshold found on other data."""
     m = update.machine
     k = max(1, round(update.n * share))
-    indices, values = m.array(np.zeros(k, np.int32)), m.array(np.zeros(k, np.float32))
+    indices = m.array(np.zeros(k, np.int32))
+    values = m.array(np.zeros(k, np.float32))
     hint = backend.add_topk(update.another, update.e, None, indices, values) if speculative else 0.0
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
 
@@ -184,15 +185,21 @@ def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) 
         y[chosen] = 0
         return taken
 
+    if m.name == "cuda":
+        speedup = 5.0
+    elif speculative:
+        speedup = 18.0
+    else:
+        speedup = 12.0
     return Operation(
-        f"top-k {share * 100:g}%{' hinted' if speculative else ''}",
-        (12 if speculative else 16) + 8 * share,
-        lambda: backend.add_topk(update.g, update.e, update.g, indices, values, hint),
-        peer,
-        "torch topk path",
+        name=f"top-k {share * 100:g}%{' hinted' if speculative else ''}",
+        floor=(12 if speculative else 16) + 8 * share,
+        ours=lambda: backend.add_topk(update.g, update.e, update.g, indices, values, hint),
+        peer=peer,
+        peer_name="torch topk path",
         stream_target=1.1 if speculative and update.kind not in TIES else 1.6,
         roofline_target=None if speculative else 0.70,
-        speedup=5.0 if m.name == "cuda" else 18.0 if speculative else 12.0,
+        speedup=speedup,
     )
 
 
@@ -200,8 +207,10 @@ def sign(update: Update, backend: Backend) -> Operation:
     """Build 1-bit encoding with error feedback, whose residual uses the previous call's scale."""
     m = update.machine
     n = update.n
-    bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
-    bits, new = m.array(np.zeros(-(-n // 8), np.uint8)), m.array(np.zeros(1, np.float32))
+    bounds = m.array(np.array([0, n], np.int64))
+    scales = m.array(np.full(1, 0.4, np.float32))
+    bits = m.array(np.zeros(-(-n // 8), np.uint8))
+    new_scales = m.array(np.zeros(1, np.float32))
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
 
     def peer() -> object:
@@ -212,11 +221,11 @@ def sign(update: Update, backend: Backend) -> Operation:
         return packed
 
     return Operation(
-        "1-bit",
-        12.125,
-        lambda: backend.add_sign(update.g, update.e, scales, update.g, bounds, bits, new),
-        peer,
-        "torch + packbits path",
+        name="1-bit",
+        floor=12.125,
+        ours=lambda: backend.add_sign(update.g, update.e, scales, update.g, bounds, bits, new_scales),
+        peer=peer,
+        peer_name="torch + packbits path",
         stream_target=1.05,
         stream_name=IN_PLACE,
         roofline_target=0.85,
@@ -228,13 +237,14 @@ def unpack(update: Update, backend: Backend) -> Operation:
     """Build 1-bit decoding: unpack, scale and accumulate."""
     m = update.machine
     n = update.n
-    bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
+    bounds = m.array(np.array([0, n], np.int64))
+    scales = m.array(np.full(1, 0.4, np.float32))
     bits = m.array(np.random.default_rng(0).integers(0, 256, -(-n // 8), dtype=np.uint8))
 
     def add() -> None:
         backend.add_signs(bits, bounds, scales, 0.25, update.out)
 
-    return Operation("1-bit unpack + add", 8.125, add, stream_target=0.8)
+    return Operation("1-bit unpack + add", floor=8.125, ours=add, stream_target=0.8)
 
 
 def quantize(update: Update, backend: Backend) -> Operation:
@@ -242,24 +252,33 @@ def quantize(update: Update, backend: Backend) -> Operation:
     m = update.machine
     n = update.n
     g = update.g
-    codes, scales = m.array(np.zeros(-(-n // 8) * 4, np.uint8)), m.array(np.zeros(-(-n // BLOCK), np.float32))
+    codes = m.array(np.zeros(-(-n // 8) * 4, np.uint8))
+    scales = m.array(np.zeros(-(-n // BLOCK), np.float32))
 
     def encode() -> None:
         backend.add_quantize(g, update.e, g, 4, BLOCK, _KEY, codes, scales)
 
-    return Operation("4-bit", 12.5 + 4 / BLOCK, encode, stream_target=1.2)
+    return Operation("4-bit", floor=12.5 + 4 / BLOCK, ours=encode, stream_target=1.2)
 
 
 def nearest(update: Update, backend: Backend, width: int, *, adaptive: bool = False) -> Operation:
     """Build nearest rounding with error feedback, whose residual overwrites the update as in the others."""
-    m, g, (blocks, nbytes) = update.machine, update.g, nearest_sizes(update.n, width)
-    codes, scales = m.array(np.zeros(nbytes, np.uint8)), m.array(np.zeros(blocks, np.uint16))
+    m = update.machine
+    g = update.g
+    blocks, nbytes = nearest_sizes(update.n, width)
+    codes = m.array(np.zeros(nbytes, np.uint8))
+    scales = m.array(np.zeros(blocks, np.uint16))
 
     def encode() -> None:
         backend.add_rounded(g, update.e, g, width, codes, scales, adaptive, 0)
 
     floor = 12 + (nbytes + 2 * blocks) / update.n
-    target = 2.5 if width <= ROTATED_WIDTH else 1.5 if adaptive else 1.3
+    if width <= ROTATED_WIDTH:
+        target = 2.5
+    elif adaptive:
+        target = 1.5
+    else:
+        target = 1.3
     name = "rotated 1-bit" if width == 1 else f"{'adaptive' if adaptive else 'nearest'}, {width} bits"
     return Operation(name, floor, encode, stream_target=target)
 
@@ -268,10 +287,11 @@ def chunks(update: Update, backend: Backend) -> Operation:
     """Build ``chunks`` encoding with error feedback: 64 of 4,096 elements, 2 bits, Rice-coded indices."""
     m = update.machine
     n = update.n
-    form = (4096, 64, 2)
+    form = (4096, 64, 2)  # the elements of a chunk, how many of them are sent, and the bits of each
     codes = m.array(np.zeros(code_bytes(n, *form), np.uint8))
     steps = m.array(np.zeros(selected_count(n, 4096, 64), np.int32))
-    scales, unary = m.array(np.zeros(-(-n // 4096), np.float32)), m.array(np.zeros(n // 128 + 32, np.uint8))
+    scales = m.array(np.zeros(-(-n // 4096), np.float32))
+    unary = m.array(np.zeros(n // 128 + 32, np.uint8))
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
     rows = y[: n // 4096 * 4096].view(-1, 4096)
 
@@ -288,11 +308,11 @@ def chunks(update: Update, backend: Backend) -> Operation:
         return levels
 
     return Operation(
-        "chunks, 64 of 4,096 in 2 bits",
-        12 + 5 / 64,
-        encode,
-        peer,
-        "torch topk of chunks",
+        name="chunks, 64 of 4,096 in 2 bits",
+        floor=12 + 5 / 64,
+        ours=encode,
+        peer=peer,
+        peer_name="torch topk of chunks",
         stream_target=1.5,
         speedup=5.0,
     )

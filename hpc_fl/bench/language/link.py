@@ -63,11 +63,13 @@ def computing(n: int, options: dict[str, Any] | None) -> dict[str, float]:
     with worker(1) as (transport, _):
         part = torch.randn(n // _PARTS) / 100
         if options is None:
-            hvd, gradient = import_module("horovod.torch"), part.repeat(_PARTS)
+            hvd = import_module("horovod.torch")
+            gradient = part.repeat(_PARTS)
             hvd.init()
             share = _compute_fraction(1, lambda: hvd.allreduce_(gradient, name="gradient"))
             hvd.shutdown()
             return {"share": share, "bytes": 0}
+
         flat = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros_like(part)) for _ in range(_PARTS)]))
         codec = Chunks() if "codec" in options else None
         ledger = Ledger()

@@ -22,10 +22,10 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     reached = dict[str, tuple[float, float]]()
     runs = Runs(CONFIG, rounds, PARTIES, opts.numbers("seeds", 0))
     for name in track({name: name for name in (BASELINE, *METHODS)}):
-        target, own = METHODS.get(name, (None, EVERY_STEP))
-        results = runs.each(*decoder(rounds), *own)
+        target, overrides = METHODS.get(name, (None, EVERY_STEP))
+        results = runs.each(*decoder(rounds), *overrides)
         sent = results[0]["bytes"]
-        bits = fmean(one["bits"] for one in results)
+        bits = fmean(result["bits"] for result in results)
         if name == BASELINE:
             reached[name] = STEPS * dense_bytes(results[0]["parameters"], PARTIES), bits
             continue
@@ -34,9 +34,9 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
             draw(reached, Path(opts["figure"]))
         title = f"{name}, {rounds} rounds of {STEPS} steps"
         fields = runs.facts(results)
-        dense, wanted = reached[BASELINE]
+        dense, baseline_bits = reached[BASELINE]
         yield [
-            Record.of(f"{title}: bits per byte", bits, BASELINE, wanted, target, unit="", **fields),
+            Record.of(f"{title}: bits per byte", bits, BASELINE, baseline_bits, target, unit="", **fields),
             Record.of(f"{title}: bytes", sent, BASELINE, dense, None, unit="B", **fields),
         ]
 

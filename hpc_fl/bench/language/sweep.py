@@ -49,13 +49,14 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         raise ConfigError(f"width: got {opts['width']!r}, expected multiples of 4, the number of heads")
     if not (seeds := opts.numbers("seeds", 0)):
         raise ConfigError("seeds: got none, expected at least one")
+
     runs = StoredRuns(CONFIG, rounds, 1, seeds, Path(opts["results"]))
     for width in widths:
         results = {
             name: runs.each(*decoder(rounds, width), *TRIALS[name])
             for name in track({f"width {width}, {name}": name for name in names})
         }
-        bits = {name: fmean(one["bits"] for one in found) for name, found in results.items()}
+        bits = {name: fmean(result["bits"] for result in by_seed) for name, by_seed in results.items()}
         best = min(baselines, key=bits.__getitem__)
         yield [
             Record.of(
