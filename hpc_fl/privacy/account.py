@@ -52,9 +52,8 @@ class Account:
             return calls
         charged: Calls = Counter()
         for (group, event), count in calls.items():
-            charged[
-                group, replace(event, relation="add_or_remove", drawn=None) if event.drawn else event
-            ] += count
+            charged_event = replace(event, relation="add_or_remove", drawn=None) if event.drawn else event
+            charged[group, charged_event] += count
         return charged
 
     def renumber(self, names: Sequence[str]) -> None:
@@ -62,12 +61,12 @@ class Account:
 
         Ids can change if a run resumes from before some parties joined.
         """
-        ids: dict[Group, int] = {f"party {name}": party for party, name in enumerate(names)}
-        named: dict[Group, str] = {party: f"party {name}" for party, name in enumerate(self.names)}
+        new_ids: dict[Group, int] = {f"party {name}": party for party, name in enumerate(names)}
+        old_names: dict[Group, str] = {party: f"party {name}" for party, name in enumerate(self.names)}
         calls: Calls = Counter()
         for (group, event), count in self.calls.items():
-            key = named.get(group, group)
-            calls[ids.get(key, key), event] += count
+            key = old_names.get(group, group)
+            calls[new_ids.get(key, key), event] += count
         self.calls = calls
         self.names = list(names)
 
@@ -144,7 +143,9 @@ def worst_epsilon(calls: Calls, delta: float, relation: Relation | None = None) 
     for (group, event), count in calls.items():
         by_group[group][event] = count
     relation = relation or relation_of(event for _, event in calls)
+
     everybody = Counter(by_group.pop(None, {}))
+    # Groups with equal counts have equal epsilons, so each distinct profile is composed once.
     profiles = {frozenset(counts.items()) for counts in by_group.values()} or {frozenset()}
     return max(epsilon_of(everybody + Counter(dict(profile)), delta, relation) for profile in profiles)
 

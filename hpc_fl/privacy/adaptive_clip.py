@@ -91,7 +91,8 @@ class AdaptiveClip:
         voters = self.expected if self.multiplier else round(self.add_up(self._voters, 0.0))
         self.discard()
         if voters:
-            self.norm *= exp(-_RATE * (min(1.0, max(0.0, total / voters + 0.5)) - self.quantile))
+            unclipped_share = min(1.0, max(0.0, total / voters + 0.5))
+            self.norm *= exp(-_RATE * (unclipped_share - self.quantile))
 
     def discard(self) -> None:
         """Forget the votes of a round that did not count."""

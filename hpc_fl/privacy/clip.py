@@ -35,7 +35,7 @@ class Clip:
     @torch.no_grad()
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
         """Clip each party's rows in place. Parts of an update may be on different devices."""
-        parts = [part for of in rows.values() for part in self._parts(of)]
+        parts = [part for update in rows.values() for part in self._parts(update)]
         groups = [[part] for part in parts] if self.per_segment else [parts]
         bound = self.norm / sqrt(len(groups))
         clipped = torch.zeros(len(ids), dtype=torch.bool, device=parts[0].device)

@@ -80,9 +80,11 @@ class DpSgd:
             parties: The parties to report.
         """
         ids = [party for party in parties if sizes[party]]
-        counts, schedule = sizes[ids], replace(step_count(work), stream=None)  # Nobody straggles.
+        counts = sizes[ids]
+        schedule = replace(step_count(work), stream=None)  # Nobody straggles.
         steps = schedule.total(counts, ids)
         if self.sampling == "shuffle":
+            # The batches of an epoch are disjoint, so each epoch that has begun costs as much as one step.
             steps = -(-steps // schedule.per_epoch(counts))
         events = {size: self.event(work, size) for size in set(counts.tolist())}
         costs = steps * gradients_per_step(work)
@@ -200,15 +202,16 @@ class PrivateBackward:
                 written.restore()
             else:
                 before.restore()  # Whether the write happened would show whether the batch was empty.
+
         (noisy,) = total.release(self._group, cost)
         parts = noisy.div_(divisor).split_with_sizes(self._sizes)
         for parameter, part in zip(self._model.parameters, parts, strict=True):
             grad = part.view_as(parameter).to(parameter.dtype)
             parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
+
         # A party with an infinite loss is excluded from its round, which one sample must not bring about.
-        return torch.full(
-            (), max(-1e30, min(loss / divisor, 1e30)), dtype=torch.float32, device=self._model.device
-        )
+        mean_loss = max(-1e30, min(loss / divisor, 1e30))
+        return torch.full((), mean_loss, dtype=torch.float32, device=self._model.device)
 
     def _clipped_sum(self, chunks: Iterable[Chunk]) -> tuple[ClippedSum, float]:
         """Return the sum of the clipped gradients, and that of the finite losses."""
@@ -219,7 +222,7 @@ class PrivateBackward:
             chunk_loss = losses.sum().item()
             if not isfinite(chunk_loss + norms.sum().item()):
                 self._warn_of_non_finite_sample()
-                chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
+                chunk_loss = losses.double().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0).sum().item()
             loss += chunk_loss
         return total, loss
 
@@ -253,8 +256,8 @@ class _TrainedValues:
             return []
         segments = self._model.segments
         copies = [segment.of(self._copies[0]) for segment in segments] if self._model.plain else self._copies
-        found = zip(segments, self._model.parameters, copies, strict=True)
-        return [segment.name for segment, now, before in found if not _bitwise_equal(now, before)]
+        compared = zip(segments, self._model.parameters, copies, strict=True)
+        return [segment.name for segment, now, before in compared if not _bitwise_equal(now, before)]
 
     def restore(self) -> None:
         for tensor, saved in zip(self._tensors, self._copies, strict=True):
@@ -312,7 +315,8 @@ class PrivateExecutor(LoopExecutor):
         # With known dropout masks, one more sample would shift the masks of all that follow it in the batch.
         seed_generators(secrets.randbits(64), self._model.devices)
         samples = feed.store.samples(party_id)
-        event, sampler = self._settings.event(self._work, samples), self._sampler(party_id, samples, plan)
+        event = self._settings.event(self._work, samples)
+        sampler = self._sampler(party_id, samples, plan)
         backward = self._private.of_party(party_id, event)
         limit = gradients_per_step(self._work)
         if self._batched:
@@ -378,8 +382,8 @@ class _IntegratedLoss:
             self.evaluations += 1
             self._backward()
             self._gradient = self._model.collect_grads().clone()
-        lowest, point, gradient = self._best
-        value = lowest + dot(gradient + self._gradient, self._model.params - point) / 2
+        lowest, best_point, best_gradient = self._best
+        value = lowest + dot(best_gradient + self._gradient, self._model.params - best_point) / 2
         if value < lowest:
             self._best = value, self._model.params.clone(), self._gradient
         self._restore_grads()

@@ -71,7 +71,7 @@ class EncryptedModel:
         self._scheme = EncryptedSum(transport, self._ledger, adder=server, scheme=scheme).scheme
         self._most = most
         self._terms = 1
-        self._integers = FixedPoint(32, most + 1)
+        self._integers = FixedPoint(bits=32, ranks=most + 1)
         self._exponents = exponents_of(np.full(self._n, bound, np.float32))
         self._model = self._encrypted(initial) if transport.rank == server else b""
 
@@ -108,7 +108,8 @@ class EncryptedModel:
         elif request_kind == _PUSH:
             update = np.empty(len(self._model), np.uint8)
             self._transport.recv(update, rank, _MESSAGE)
-            self._model, self._terms = self._scheme.add(self._model, update.tobytes()), self._terms + 1
+            self._model = self._scheme.add(self._model, update.tobytes())
+            self._terms += 1
 
     def _request(self, request_kind: int) -> None:
         self._transport.send(np.array([request_kind], np.int64), self._server, _REQUEST)

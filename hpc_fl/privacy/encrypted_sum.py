@@ -58,20 +58,21 @@ class EncryptedSum(SecureSum):
     def _share_key(self, kind: type[HomomorphicScheme]) -> HomomorphicScheme:
         transport = self._keys
         rank = self._keys.rank
-        maker = next(one for one in range(transport.size) if one != self._adder)
+        maker = next(other for other in range(transport.size) if other != self._adder)
         if rank == maker:
-            made = kind.make()
-            public, whole = made.halves()
-            broadcast_bytes(transport, public, maker)
+            generated = kind.make()
+            public_key, key_pair = generated.halves()
+            broadcast_bytes(transport, public_key, maker)
             for other in range(transport.size):
-                broadcast_bytes(transport, self._cipher(other).encrypt(_NONCE, whole, None), maker)
-            return made
-        found = kind.of(broadcast_bytes(transport, None, maker))
+                broadcast_bytes(transport, self._cipher(other).encrypt(_NONCE, key_pair, None), maker)
+            return generated
+
+        received = kind.of(broadcast_bytes(transport, None, maker))
         for other in range(transport.size):
             sealed = broadcast_bytes(transport, None, maker)
-            if other == rank != self._adder:
-                found = kind.of(self._cipher(maker).decrypt(_NONCE, sealed, None))
-        return found
+            if other == rank and rank != self._adder:
+                received = kind.of(self._cipher(maker).decrypt(_NONCE, sealed, None))
+        return received
 
     def _cipher(self, other: int) -> ChaCha20Poly1305:
         """Return the cipher that protects the private key between this rank and ``other``."""
@@ -93,20 +94,21 @@ class EncryptedSum(SecureSum):
     ) -> None:
         """Sum under encryption, after each rank has added its share of the noise on the grid."""
         transport = self._transport
-        here = self._transport.rank in self.present
-        if here and deviation:
-            words = integers.encode(array, exponents, 0, self._random)
+        contributes = self._transport.rank in self.present
+        if contributes and deviation:
+            words = integers.encode(array, exponents, first=0, random=self._random)
             add_noise(words, deviation)
-            integers.decode(words, exponents, 0, 1, array)
-        message = self.scheme.encrypt(array, exponents, integers) if here else b""
+            integers.decode(words, exponents, first=0, ranks=1, out=array)
+
+        message = self.scheme.encrypt(array, exponents, integers) if contributes else b""
         total = self._add_ciphertexts(message)
         if transport.rank != self._adder:
             self.scheme.decrypt(total, exponents, integers, len(self.present), array)
         self._broadcast_sum(array)
 
     def sum_integers(self, integers: NDArray[np.int32]) -> None:
-        here = self._transport.rank in self.present
-        total = self._add_ciphertexts(self.scheme.encrypt_integers(integers) if here else b"")
+        contributes = self._transport.rank in self.present
+        total = self._add_ciphertexts(self.scheme.encrypt_integers(integers) if contributes else b"")
         if self._transport.rank != self._adder:
             self.scheme.decrypt_integers(total, integers)
         self._broadcast_sum(integers)

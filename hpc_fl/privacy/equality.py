@@ -42,22 +42,28 @@ def first_equal(transport: Transport, values: Sequence[bytes]) -> list[list[Plac
         return key.exchange(X25519PublicKey.from_public_bytes(point)).hex()
 
     once = allgather_json(transport, [blinded(_curve_point(value)) for value in values])
-    twice = allgather_json(transport, [[blinded(bytes.fromhex(one)) for one in points] for points in once])
-    found = []
+    # twice[a][b] holds the points of rank b, blinded by rank a as well.
+    twice = allgather_json(
+        transport, [[blinded(bytes.fromhex(point)) for point in points] for points in once]
+    )
+
+    first_places = []
     for rank, points in enumerate(once):
         first: dict[int, Place] = {}
+        # Ranks and indices are visited in descending order, so that the first match is written last.
         for other in reversed(range(rank + 1)):
-            theirs = {point: index for index, point in reversed([*enumerate(twice[rank][other])])}
+            index_at_other = {point: index for index, point in reversed([*enumerate(twice[rank][other])])}
             for index, point in enumerate(twice[other][rank]):
-                if point in theirs:
-                    first[index] = other, theirs[point]
-        found.append([first[index] for index in range(len(points))])
-    return found
+                if point in index_at_other:
+                    first[index] = other, index_at_other[point]
+        first_places.append([first[index] for index in range(len(points))])
+    return first_places
 
 
 def _curve_point(value: bytes) -> bytes:
     """Hash a value to the curve, never to its twist: blinding would not hide which of them a point is on."""
     hashes = (blake2b(b"%d:%b" % (n, value), digest_size=32, person=b"hpc_fl equal") for n in count())
-    numbers = (int.from_bytes(one.digest(), "little") % _PRIME for one in hashes)
+    numbers = (int.from_bytes(hashed.digest(), "little") % _PRIME for hashed in hashes)
+    # u is on the curve if u^3 + A u^2 + u is a square, which Euler's criterion tests.
     u = next(u for u in numbers if pow(u**3 + _CURVE_A * u**2 + u, (_PRIME - 1) // 2, _PRIME) == 1)
     return u.to_bytes(32, "little")

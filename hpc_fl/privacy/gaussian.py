@@ -38,12 +38,12 @@ class Uniform:
 
     def words(self, count: int) -> NDArray[np.uint64]:
         """Return the next ``count`` 64-bit words."""
-        found = np.empty(count, np.uint64)
+        words = np.empty(count, np.uint64)
         for start in range(0, count, _CHUNK):
-            part = found[start : start + _CHUNK].view(np.uint32)
+            part = words[start : start + _CHUNK].view(np.uint32)
             part[:] = self._stream.words(self._next, len(part))
             self._next += len(part)
-        return found
+        return words
 
 
 def _unit_interval(words: NDArray[np.uint64]) -> NDArray[np.float64]:
@@ -56,12 +56,13 @@ def _unit_interval(words: NDArray[np.uint64]) -> NDArray[np.float64]:
 
 def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
     """Return ``count`` integers x with probabilities proportional to exp(-x^2 / (2 deviation^2))."""
-    found = np.empty(count, np.int64)
+    samples = np.empty(count, np.int64)
     filled = 0
     uniform = Uniform()
     scale = floor(deviation) + 1.0
     while filled < count:
         size = min(_CHUNK, int((count - filled) / _ACCEPTED) + 16)
+        # A word makes one Laplace proposal: the upper 63 bits its magnitude, and the lowest bit its sign.
         words = uniform.words(size)
         magnitudes = np.floor(-scale * np.log(_unit_interval(words)))
         negative = (words & np.uint64(1)).view(np.int64)
@@ -69,9 +70,9 @@ def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
         # Negative zeros are rejected, or zero would be drawn twice as often.
         accepted = (uniform(size) < acceptance) & (magnitudes >= negative)
         values = np.compress(accepted, magnitudes.astype(np.int64) * (1 - 2 * negative))[: count - filled]
-        found[filled : filled + len(values)] = values
+        samples[filled : filled + len(values)] = values
         filled += len(values)
-    return found
+    return samples
 
 
 def gaussian(deviation: float, count: int) -> NDArray[np.float32]:

@@ -88,7 +88,8 @@ class Paillier(HomomorphicScheme):
     @classmethod
     def make(cls) -> Self:
         half = cls.usual_bits // 2
-        p, q = (gmpy2.next_prime(secrets.randbits(half) | 3 << half - 2) for _ in range(2))
+        top_two_bits = 3 << (half - 2)  # These give p * q its full length.
+        p, q = (gmpy2.next_prime(secrets.randbits(half) | top_two_bits) for _ in range(2))
         return cls(int(p * q), int(p))
 
     def halves(self) -> tuple[bytes, bytes]:
@@ -115,10 +116,10 @@ class Paillier(HomomorphicScheme):
         """
         if not self._p:
             return gmpy2.powmod(secrets.randbelow(int(self._n) - 1) + 1, self._n, self._square)
-        (p, pp, _), (q, qq, _) = self._primes
-        by_p = gmpy2.powmod(secrets.randbelow(int(p) - 1) + 1, p, pp)
-        by_q = gmpy2.powmod(secrets.randbelow(int(q) - 1) + 1, q, qq)
-        return _chinese_remainder(by_p, by_q, pp, qq)
+        (p, p_squared, _), (q, q_squared, _) = self._primes
+        by_p = gmpy2.powmod(secrets.randbelow(int(p) - 1) + 1, p, p_squared)
+        by_q = gmpy2.powmod(secrets.randbelow(int(q) - 1) + 1, q, q_squared)
+        return _chinese_remainder(by_p, by_q, p_squared, q_squared)
 
     def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
         return self._encrypt_words(integers.encode(x, exponents, 0, np.random.default_rng(0)))
@@ -133,11 +134,12 @@ class Paillier(HomomorphicScheme):
         return int.from_bytes(np.full(self._each, _SIGN).tobytes(), "little")
 
     def _encrypt_words(self, words: Words, offset: int = 0) -> bytes:
-        found = []
+        ciphertexts = []
         for start in range(0, len(words), self._each):
             plain = int.from_bytes(words[start : start + self._each].tobytes(), "little") - offset
-            found.append(int((1 + plain * self._n) * self._blinding() % self._square).to_bytes(self._bytes))
-        return b"".join(found)
+            ciphertext = (1 + plain * self._n) * self._blinding() % self._square
+            ciphertexts.append(int(ciphertext).to_bytes(self._bytes))
+        return b"".join(ciphertexts)
 
     def _numbers(self, message: bytes) -> Iterator[Any]:
         size = self._bytes
@@ -156,17 +158,23 @@ class Paillier(HomomorphicScheme):
         out[:] = (self._decrypt_words(message, self._offset)[: len(out)] ^ _SIGN).view(np.int32)
 
     def _decrypt_words(self, message: bytes, offset: int = 0) -> Words:
-        (p, _, by_p), (q, _, by_q) = self._primes
-        plain = [
+        (p, _, inverse_p), (q, _, inverse_q) = self._primes
+        # Each ciphertext is decrypted modulo p and modulo q, and the two remainders are combined.
+        plaintexts = [
             (
-                _chinese_remainder(_l_function(one, p) * by_p % p, _l_function(one, q) * by_q % q, p, q)
+                _chinese_remainder(
+                    _l_function(ciphertext, p) * inverse_p % p,
+                    _l_function(ciphertext, q) * inverse_q % q,
+                    p,
+                    q,
+                )
                 + offset
             )
             % self._n
-            for one in self._numbers(message)
+            for ciphertext in self._numbers(message)
         ]
         return np.frombuffer(
-            b"".join(int(one).to_bytes(_WORD * self._each, "little") for one in plain), np.uint32
+            b"".join(int(plain).to_bytes(_WORD * self._each, "little") for plain in plaintexts), np.uint32
         )
 
 
@@ -200,9 +208,10 @@ class Ckks(HomomorphicScheme):
         return cls(context)
 
     def halves(self) -> tuple[bytes, bytes]:
-        parts = {"save_galois_keys": False, "save_relin_keys": False}
-        public, whole = (self._context.serialize(save_secret_key=all_, **parts) for all_ in (False, True))
-        return public, whole
+        options = {"save_galois_keys": False, "save_relin_keys": False}
+        public_key = self._context.serialize(save_secret_key=False, **options)
+        key_pair = self._context.serialize(save_secret_key=True, **options)
+        return public_key, key_pair
 
     @classmethod
     def of(cls, key: bytes) -> Self:
@@ -250,11 +259,12 @@ def _framed(parts: list[bytes]) -> bytes:
 
 
 def _parts(message: bytes) -> Iterator[bytes]:
-    at = 0
-    while at < len(message):
-        end = at + 4 + int.from_bytes(message[at : at + 4])
-        yield message[at + 4 : end]
-        at = end
+    """Undo :func:`_framed`, which puts a length of 4 bytes before each part."""
+    start = 0
+    while start < len(message):
+        end = start + 4 + int.from_bytes(message[start : start + 4])
+        yield message[start + 4 : end]
+        start = end
 
 
 SCHEMES: Final[dict[str, type[HomomorphicScheme]]] = {"paillier": Paillier, "ckks": Ckks}

@@ -84,7 +84,9 @@ class GaussianMechanism:
         """The distance between grid points: a power of two that depends on public parameters only."""
         fine = min(self.norm * 2.0**-21, self.std * 2.0**-12)
         exponent = floor(log2(max(fine, self.std * 2.0**-26, self.norm * 2.0**-44)))
-        return 2.0 ** (max(exponent, ceil(log2(self.min_step))) if self.min_step else exponent)
+        if self.min_step:
+            exponent = max(exponent, ceil(log2(self.min_step)))
+        return 2.0**exponent
 
     def sum_like(self, like: Sequence[Tensor]) -> ClippedSum:
         """Return an empty sum of contributions that have the shapes and devices of ``like``."""
@@ -105,13 +107,13 @@ class GaussianMechanism:
         """
         self.record.add(self.event, group, count)
         scales = self.scales(row_norms(rows, self.wide))
-        found = []
+        noisy = []
         for tensor in rows:
-            host = _matrix(tensor.cpu()).double().nan_to_num(0.0, 0.0, 0.0)
+            host = _matrix(tensor.cpu()).double().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
             integers = host.mul_(scales.cpu()[:, None]).to(torch.int64)
             integers += self.noise(integers.numel()).view(integers.shape)
-            found.append(place_like(self.to_float(integers).view(tensor.shape), tensor))
-        return found
+            noisy.append(place_like(self.to_float(integers).view(tensor.shape), tensor))
+        return noisy
 
     def release_sum(self, rows: Tensor, group: Group = None) -> Tensor:
         """Return the noisy float64 sum of the clipped rows (B, ...), for counts and other statistics."""
@@ -170,11 +172,13 @@ class ClippedSum:
         norms = row_norms(rows, wide)
         if not len(norms):
             return norms
+
         scales = self.mechanism.scales(norms)
         largest = norms.max().item()
         # The factor of a very long row would lose its precision in float32.
         wide = wide or not largest < 1e20
         scales = scales[:, None] if wide else scales.float()[:, None]
+
         for totals, tensor in zip(self.integers, rows, strict=True):
             for total, part in zip(totals, parts_of(tensor), strict=True):
                 matrix = _matrix(part) if isfinite(largest) else _matrix(part).nan_to_num(0.0, 0.0, 0.0)
@@ -224,10 +228,10 @@ def _block_norms(matrix: Tensor, wide: bool) -> Iterator[Tensor]:
         yield torch.linalg.vector_norm(matrix.double(), dim=1, keepdim=True)
         return
     matrix = matrix.float()
-    whole = matrix.shape[1] // _NORM_BLOCK * _NORM_BLOCK
-    if whole:
-        yield torch.linalg.vector_norm(torch.unflatten(matrix[:, :whole], 1, (-1, _NORM_BLOCK)), dim=2)
-    yield torch.linalg.vector_norm(matrix[:, whole:] if whole else matrix, dim=1, keepdim=True)
+    blocks_end = matrix.shape[1] // _NORM_BLOCK * _NORM_BLOCK
+    if blocks_end:
+        yield torch.linalg.vector_norm(torch.unflatten(matrix[:, :blocks_end], 1, (-1, _NORM_BLOCK)), dim=2)
+    yield torch.linalg.vector_norm(matrix[:, blocks_end:] if blocks_end else matrix, dim=1, keepdim=True)
 
 
 def _add_rounded(total: Tensor, matrix: Tensor, scales: Tensor) -> None:

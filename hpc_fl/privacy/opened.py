@@ -146,27 +146,32 @@ class OpenedSums:
         """
         if self._link is None:
             return Claim()
-        (transport, log) = self._link
+
+        transport, log = self._link
         key = (self.round if round_ is None else round_, purpose)
-        mine = [self.names[party] for party in parties]
+        local_members = [self.names[party] for party in parties]
         recorded = log.members(key)
-        ranks = allgather_json(transport, [mine, recorded])
-        members = sorted(name for names, _ in ranks for name in names)
-        sites = sum(bool(names) for names, _ in ranks)
-        records = [recorded, *(theirs for _, theirs in ranks)]
-        earlier = next((one for one in records if one is not None and (once or one != members)), None)
+        reports = allgather_json(transport, [local_members, recorded])
+        members = sorted(name for names, _ in reports for name in names)
+        sites = sum(bool(names) for names, _ in reports)
+
+        records = [recorded, *(record for _, record in reports)]
+        conflicting = (record for record in records if record is not None and (once or record != members))
+        earlier = next(conflicting, None)
         if earlier is None:
             return Claim(members, sites, sites < self.min_sites, _log=log, _key=key)
+
         self._repeated.add(key)
         kept = log.result(key)
         fits = bool(kept) and all(name in kept and kept[name].shape == shape for name, shape in needs.items())
         # A sum that rank 0 has not recorded belongs to an earlier run in a site's folder.
-        fits = fits and recorded == earlier == ranks[0][1]
-        holders = [rank for rank, has in enumerate(allgather_json(transport, fits)) if has]
+        fits = fits and recorded == earlier == reports[0][1]
+        holders = [rank for rank, has_result in enumerate(allgather_json(transport, fits)) if has_result]
         if not holders:
             if not optional:
                 raise _repeated_sum_error(key, earlier, members)
             return Claim(earlier, sites, repeated=True)
+
         data = save(kept) if transport.rank == holders[0] else None
         result = load(broadcast_bytes(declare(transport, OPENED_SUMS), data, holders[0]))
         return Claim(earlier, sites, repeated=True, result=result)

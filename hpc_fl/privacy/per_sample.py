@@ -85,6 +85,7 @@ class PerSampleGradients:
             yield from self._layer_by_layer(*forward, y)
             return
         for samples, targets in zip(torch.split(x, self._chunk), torch.split(y, self._chunk), strict=True):
+            # Where vmap does not support the model, each sample takes a backward pass.
             yield self._vectorised(samples, targets) or self._one_by_one(
                 Batch(samples, targets, len(samples)).split(len(samples))
             )
@@ -98,12 +99,16 @@ class PerSampleGradients:
             samples: The samples.
             at_once: The most samples that pass through the model at once. None sets no limit.
         """
-        for shapes, alike in groupby(samples, self._stackable_shapes):
-            while some := list(islice(alike, self._chunk if shapes is None else at_once)):
+        for shapes, neighbours in groupby(samples, self._stackable_shapes):
+            chunk_size = self._chunk if shapes is None else at_once
+            while chunk := list(islice(neighbours, chunk_size)):
                 if shapes is None:
-                    yield self._one_by_one(some)
+                    yield self._one_by_one(chunk)
                 else:
-                    yield from self(*map(torch.cat, zip(*(sample.tensors() for sample in some), strict=True)))
+                    # The inputs of all samples are concatenated, and so are their targets.
+                    yield from self(
+                        *map(torch.cat, zip(*(sample.tensors() for sample in chunk), strict=True))
+                    )
 
     def _stackable_shapes(self, sample: Batch) -> list[torch.Size] | None:
         """Return the shapes of a sample (x, y) for a model that only computes logits, and otherwise None."""
@@ -132,12 +137,13 @@ class PerSampleGradients:
             output_grads = torch.autograd.grad(losses.sum(), layer_outputs, materialize_grads=True)
         else:  # The outputs depend on no trained parameter.
             calls = []
-        size = max(8, _CACHED_ELEMENTS // self._model.trainable) if outputs.is_cpu else self._chunk
-        size = min(size, self._chunk)
+
+        chunk_size = max(8, _CACHED_ELEMENTS // self._model.trainable) if outputs.is_cpu else self._chunk
+        chunk_size = min(chunk_size, self._chunk)
         losses = losses.detach()
         samples = len(y)
-        for start in range(0, samples, size):
-            rows = slice(start, min(start + size, samples))
+        for start in range(0, samples, chunk_size):
+            rows = slice(start, min(start + chunk_size, samples))
             yield gather_gradients(calls, output_grads, rows, parameters), losses[rows]
 
     def _loss_of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:

@@ -47,28 +47,31 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
     if transport.size == 1:
         return np.ones(len(ids), bool)
     order = np.random.default_rng().permutation(len(ids))  # A table's order could reveal something.
-    own = _blind(
-        key := X25519PrivateKey.generate(),
+    key = X25519PrivateKey.generate()
+    blinded_ids = _blind(
+        key,
         np.frombuffer(b"".join(_hashed(ids[place]) for place in order), np.uint8).reshape(-1, _POINT),
     )
+
     sizes = allgather_integers(transport, len(ids))[:, 0].tolist()
     others = [rank for rank in range(transport.size) if rank != judge]
-    parts = [len(part) for part in np.array_split(np.arange(sizes[judge]), len(others))]
-    sizes = [sizes[rank] for rank in others]
-    found = np.empty(len(ids), bool)
+    part_sizes = [len(part) for part in np.array_split(np.arange(sizes[judge]), len(others))]
+    other_sizes = [sizes[rank] for rank in others]
+
+    is_shared = np.empty(len(ids), bool)
     if transport.rank == judge:
-        found[order] = _compare_points(transport, key, own, others, parts, sizes)
+        is_shared[order] = _compare_points(transport, key, blinded_ids, others, part_sizes, other_sizes)
     else:
         ring = _Ring(transport, key, others)
-        sent = transport.isend(ring.round(own, sizes), judge)
-        part = _received(transport, judge, parts[ring.place])
-        back = transport.isend(ring.round(_blind(key, part), parts), judge)
+        sent = transport.isend(ring.round(blinded_ids, other_sizes), judge)
+        part = _received(transport, judge, part_sizes[ring.place])
+        sent_back = transport.isend(ring.round(_blind(key, part), part_sizes), judge)
         sent.wait()
-        back.wait()
+        sent_back.wait()
         shared = np.empty(len(ids), np.uint8)
         transport.recv(shared, judge)
-        found[order] = shared.astype(bool)
-    return found
+        is_shared[order] = shared.astype(bool)
+    return is_shared
 
 
 class _Ring:
@@ -86,10 +89,11 @@ class _Ring:
         ``sizes`` are the numbers of points with which the ranks begin.
         """
         count = len(self._ranks)
-        after, before = (self._ranks[(self.place + way) % count] for way in (1, -1))
+        next_rank = self._ranks[(self.place + 1) % count]
+        previous_rank = self._ranks[(self.place - 1) % count]
         for step in range(1, count):
             arriving = np.empty((sizes[(self.place - step) % count], _POINT), np.uint8)
-            exchange(self._transport, [(points, after)], [(arriving, before)])
+            exchange(self._transport, [(points, next_rank)], [(arriving, previous_rank)])
             points = _blind(self._key, arriving)
         return points
 
@@ -105,20 +109,22 @@ def _compare_points(
     """As the label owner, return which of its points all ranks have, and tell the others about theirs."""
     ends = np.cumsum(parts)[:-1].tolist()
     sent = [transport.isend(part, rank) for part, rank in zip(np.split(own, ends), others, strict=True)]
-    after = [*range(1, len(others)), 0]  # A rank ends with the points of the next one.
-    theirs = dict[int, Any]()
-    back = dict[int, Any]()
-    for rank, place in zip(others, after, strict=True):
-        theirs[place] = _comparable(_blind(key, _received(transport, rank, sizes[place])))
-    for rank, place in zip(others, after, strict=True):
-        back[place] = _comparable(_received(transport, rank, parts[place]))
+
+    next_places = [*range(1, len(others)), 0]  # A rank ends with the points of the next one.
+    peer_points = dict[int, Any]()
+    returned_parts = dict[int, Any]()
+    for rank, place in zip(others, next_places, strict=True):
+        peer_points[place] = _comparable(_blind(key, _received(transport, rank, sizes[place])))
+    for rank, place in zip(others, next_places, strict=True):
+        returned_parts[place] = _comparable(_received(transport, rank, parts[place]))
     for request in sent:
         request.wait()
-    mine = np.concatenate([back[place] for place in range(len(others))])
-    shared = reduce(np.intersect1d, theirs.values(), mine)
+
+    owner_points = np.concatenate([returned_parts[place] for place in range(len(others))])
+    shared = reduce(np.intersect1d, peer_points.values(), owner_points)
     for place, rank in enumerate(others):
-        transport.send(np.isin(theirs[place], shared).astype(np.uint8), rank)
-    return np.isin(mine, shared)
+        transport.send(np.isin(peer_points[place], shared).astype(np.uint8), rank)
+    return np.isin(owner_points, shared)
 
 
 def _hashed(one: str) -> bytes:
@@ -127,11 +133,12 @@ def _hashed(one: str) -> bytes:
 
 def _blind(key: X25519PrivateKey, points: Points) -> Points:
     """Multiply points by a secret scalar. Any 32 bytes lie on the curve or on its equally secure twist."""
-    text = points.tobytes()
+    data = points.tobytes()
     read = X25519PublicKey.from_public_bytes
     multiply = key.exchange
-    found = b"".join([multiply(read(text[start : start + _POINT])) for start in range(0, len(text), _POINT)])
-    return np.frombuffer(found, np.uint8).reshape(-1, _POINT)
+    starts = range(0, len(data), _POINT)
+    blinded = b"".join([multiply(read(data[start : start + _POINT])) for start in starts])
+    return np.frombuffer(blinded, np.uint8).reshape(-1, _POINT)
 
 
 def _received(transport: Transport, source: int, count: int) -> Points:

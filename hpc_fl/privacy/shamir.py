@@ -42,7 +42,7 @@ def join(shares: Mapping[int, int], weights: Sequence[int]) -> bytes:
 
 def lagrange_coefficients(places: Sequence[int]) -> list[int]:
     """Return the Lagrange coefficients that interpolate the secret from the shares with these indices."""
-    found = []
+    coefficients = []
     for place in places:
         numerator = 1
         denominator = 1
@@ -50,5 +50,5 @@ def lagrange_coefficients(places: Sequence[int]) -> list[int]:
             if other != place:
                 numerator = numerator * (other + 1) % PRIME
                 denominator = denominator * (other - place) % PRIME
-        found.append(numerator * pow(denominator, -1, PRIME) % PRIME)
-    return found
+        coefficients.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+    return coefficients

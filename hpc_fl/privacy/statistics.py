@@ -74,10 +74,12 @@ def _plain_sum(transport: Transport, ledger: Ledger, values: NDArray[Any]) -> ND
 def _masked_sum(masked: MaskedAllreduce, ranks: int, values: NDArray[Any]) -> NDArray[Any]:
     if values.dtype.kind != "f":
         return masked.sum(_widened(values))
+
     numbers = _widened(values).ravel()
     levels = masked.maximum(_levels_of(numbers))
     valid = levels != _NOT_FINITE
     exponents = levels.astype(np.int32) * _BITS_PER_LEVEL + _LOWEST_EXPONENT
+    # Each number is scaled by the power of two that keeps the sum over the ranks within 2^62.
     shifts = 62 - (ranks - 1).bit_length() - exponents
     total = masked.sum(np.rint(np.ldexp(np.where(valid, numbers, 0.0), shifts)).astype(np.int64))
     with np.errstate(over="ignore"):

@@ -51,14 +51,17 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
     initial.restore_values()
     del initial  # Only one copy of the model is held at a time.
     prepared = ModuleState(module)
+
     yield findings
+
     private = prepared.changed()
     findings.first_call = (public.keys() - private.keys()) | (assigned - prepared.assigned_attributes())
     prepared.restore()
+
     # What training writes to a trainable parameter is clipped with the update, or is checked by DP-SGD.
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     constants = {name: private[name] for name in private.keys() - trained}
-    findings.leaking = {name for name, found in constants.items() if found != public.get(name)}
+    findings.leaking = {name for name, digest in constants.items() if digest != public.get(name)}
     findings.leaking |= prepared.changed().keys()
     if constants and not findings.leaking:  # Every call writes the same values, as with a fixed mask.
         _rehearse(module, batch)
