@@ -61,13 +61,20 @@ def decimal_mark(cell: str, *, legacy: bool = False) -> tuple[str, bool]:
     currency = ""
     if not legacy and not cell.replace(".", "").replace(",", "").isdigit():
         cell, currency = ("", "") if has_month_name(cell) else split_currency(cell)
-    found = _DIGITS.match(cell.replace(" ", "").replace("'", ""))
-    signs = "" if found is None else "".join(sign for sign in found[1] if sign in ".,")
-    if found is None or not signs:
+
+    match = _DIGITS.match(cell.replace(" ", "").replace("'", ""))
+    if match is None:
         return "", False
-    if _GROUPED.fullmatch(found[1]) and not found[2]:
+    digits = match[1]
+    exponent = match[2]
+    signs = "".join(sign for sign in digits if sign in ".,")
+    if not signs:
+        return "", False
+
+    if _GROUPED.fullmatch(digits) and not exponent:
         grouped = len(signs) > 1 or (signs == "," and currency in _WITH_DECIMAL_POINT)
-        return ("," if signs[0] == "." else ".", True) if grouped else (signs, False)
+        other_sign = "," if signs[0] == "." else "."
+        return (other_sign, True) if grouped else (signs, False)
     return (signs[-1], True) if signs.count(signs[-1]) == 1 else ("", False)
 
 
@@ -88,14 +95,21 @@ def parse_numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]
         ):
             value = {pair[0]: 0.0, pair[1]: 1.0, "0": 0.0, "1": 1.0}
             return [value[word.casefold()] for word in cleaned], f"{pair[1]} as 1"
+
     matches = [_NUMBERS[decimal].fullmatch(word) for word in cleaned]
     unit = next((match["unit"] for match in matches if match), None)
     divisor = 100.0 if unit == "%" else 1.0
-    remark = "" if unit is None else "12% as 0.12" if unit == "%" else f"numbers without their {unit}"
-    return [
+    if unit is None:
+        remark = ""
+    elif unit == "%":
+        remark = "12% as 0.12"
+    else:
+        remark = f"numbers without their {unit}"
+    numbers = [
         float("nan") if match is None or match["unit"] != unit else _matched_number(match, decimal) / divisor
         for match in matches
-    ], remark
+    ]
+    return numbers, remark
 
 
 def plain_number(cell: str, decimal: str) -> float:

@@ -35,11 +35,11 @@ def split_currency(cell: str) -> tuple[str, str]:
     """
     if len(cell) > _MAX_LENGTH:
         return cell, ""
-    if found := _CURRENCY.search(cell):
-        before, after = (part.strip("\"'") for part in (cell[: found.start()], cell[found.end() :]))
+    if symbol := _CURRENCY.search(cell):
+        before, after = (part.strip("\"'") for part in (cell[: symbol.start()], cell[symbol.end() :]))
         if any(map(str.isdigit, before)) and any(map(str.isdigit, after)):  # a range, such as 5$-10
             return cell, ""
-        currency = _SYNONYMS.get(found[0], found[0])
+        currency = _SYNONYMS.get(symbol[0], symbol[0])
         rest = " ".join((before + after).split())
         if rest == "-":  # zero in Excel's accounting format
             return "0", currency
@@ -48,6 +48,7 @@ def split_currency(cell: str) -> tuple[str, str]:
         rest = cell.strip()
     else:
         return cell, ""
+
     if (amount := _AMOUNT.fullmatch(rest)) is None:
         return cell, ""
     digits = amount["digits"].replace(",", "") if _LAKHS.fullmatch(amount["digits"]) else amount["digits"]

@@ -110,15 +110,16 @@ def parse_numeric_dates(words: Sequence[str], order: DateOrder, *, legacy: bool 
     Raises:
         AmbiguousDateError: If neither the cells nor ``order`` tell day, month and year apart.
     """
-    found = {word: match for word in words if (match := _NUMERIC.fullmatch(word))}
-    order = _infer_order([match for match in found.values() if len(match[1]) != 4], order)
+    matches = {word: match for word in words if (match := _NUMERIC.fullmatch(word))}
+    order = _infer_order([match for match in matches.values() if len(match[1]) != 4], order)
     groups = {"ymd": (1, 3, 4), "dmy": (4, 3, 1), "mdy": (4, 1, 3)}
 
     def days(match: re.Match[str]) -> float:
-        year, month, day = (int(match[group]) for group in groups["ymd" if len(match[1]) == 4 else order])
+        cell_order = "ymd" if len(match[1]) == 4 else order
+        year, month, day = (int(match[group]) for group in groups[cell_order])
         return _days(year, month, day, None if legacy else match["time"])
 
-    return Dates({word: days(match) for word, match in found.items()}, order)
+    return Dates({word: days(match) for word, match in matches.items()}, order)
 
 
 def _infer_order(dates: Sequence[re.Match[str]], given: DateOrder) -> DateOrder:
@@ -145,5 +146,9 @@ def _days(year: int, month: int, day: int, time: str | None = None) -> float:
         return float("nan")
     if (clock := _CLOCK.match(time or "")) is None:
         return days
-    hours = int(clock[1]) % 12 + 12 * (clock[4].lower() == "pm") if clock[4] else int(clock[1])
+    hours = int(clock[1])
+    if am_or_pm := clock[4]:
+        hours %= 12
+        if am_or_pm.lower() == "pm":
+            hours += 12
     return (days * 86_400 + hours * 3600 + int(clock[2]) * 60 + int(clock[3] or 0)) / 86_400

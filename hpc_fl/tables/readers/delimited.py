@@ -94,25 +94,30 @@ def _read(
     """Read the selected columns of a file whose layout is known."""
     path = text.path
     chosen = selection.chosen
-    (nbytes, lines, _) = text.extent
+    nbytes, lines, _ = text.extent
     if not form.sample:
         raise DataError(f"{path} has no rows")
     rows = min(lines - form.start, nbytes // len(form.names))
     require_cells(path, rows, len(chosen), nbytes * len(chosen) / len(form.names))
+
+    # The first rows usually show the decimal mark. If they do not, and it matters, all rows are searched.
     proven: dict[int, str] = {}
     infer = partial(_infer_decimal, path, form, selection, proven=proven, legacy=legacy)
     mark, remarks = infer(form.sample, given=decimal)
     content = _parse(text, form, chosen, mark or ".", text_columns)
     if not mark and any(map(has_fractions, content.columns)):
         mark, remarks = infer(_data_rows(text, form))
-        content = _parse(text, form, chosen, mark, text_columns) if mark == "," else content
+        if mark == ",":
+            content = _parse(text, form, chosen, mark, text_columns)
     if text.quotes and form.start + len(content) < lines:
         remarks += _swallowed_rows(text, form)
+
     kept = None if blank_rows else _filled_rows(text, form, chosen, content)
     ids = None
     if (column := selection.id) is not None:
-        cells = _parse(text, form, [column], ".", [column]).column(0)
-        cells = cells if kept is None else cells.filter(kept)
+        cells = _parse(text, form, chosen=[column], decimal=".", text_columns=[column]).column(0)
+        if kept is not None:
+            cells = cells.filter(kept)
         rounded = column in text.rounded
         ids = read_identifiers(path, form.names[column], cells, selection.id_codes[column], rounded=rounded)
 
@@ -120,7 +125,8 @@ def _read(
         line, cells = next(islice(_data_rows(text, form), row, None), (lines, []))
         return f"line {line}", "".join(cells[column : column + 1])
 
-    content = content if kept is None else content.filter(kept)
+    if kept is not None:
+        content = content.filter(kept)
     columns = Columns(
         path, form.names, selection, content, place, mark or ".", proven, ids, text.rounded, legacy
     )
@@ -156,9 +162,10 @@ def _infer_decimal(
                 ambiguous.setdefault(column, (line, row[column]))
     if given:
         return given, []
+
     signs = set(proven.values())
     mark = next(iter(proven.values()), "")
-    unclear = [found for column, found in ambiguous.items() if column not in proven]
+    unclear = [example for column, example in ambiguous.items() if column not in proven]
     if unclear and len(signs) != 1:
         line, cell = unclear[0]
         if form.mark != "," or "," in cell:
@@ -167,14 +174,17 @@ def _infer_decimal(
                 "stands before decimals: data.decimal='.' or data.decimal=','"
             )
         mark = "."
+
     guessed = [
         f"{cell} with {mark!r} before decimals (data.decimal)"
         if mark in cell
         else f"{cell} in thousands (data.decimal)"
         for _, cell in unclear
     ]
-    commas = "decimal commas" + " in some columns" * (len(signs) > 1)
-    return mark, [commas] * ("," in signs or mark == ",") + guessed[:1]
+    remarks: list[str] = []
+    if "," in signs or mark == ",":
+        remarks.append("decimal commas in some columns" if len(signs) > 1 else "decimal commas")
+    return mark, remarks + guessed[:1]
 
 
 class _Utf8Stream:

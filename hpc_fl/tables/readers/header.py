@@ -59,9 +59,9 @@ def is_data(row: Cells, below: Sequence[Cells], target: str) -> bool:
     A file of "y" and "n" without a header has such a row for the default target "y".
     """
     key = column_key(target)
-    own = [place for place, cell in enumerate(row) if column_key(cell) == key][:1]
+    first_match = [place for place, cell in enumerate(row) if column_key(cell) == key][:1]
     others = [other for other in below[:_ROWS] if len(other) == len(row)]
-    if not any(column_key(other[place]) == key for place in own for other in others):
+    if not any(column_key(other[place]) == key for place in first_match for other in others):
         return False
     numeric = _numeric_columns(below, len(row))
     return bool(numeric) and all(_is_number(row[place]) or _is_missing(row[place]) for place in numeric)

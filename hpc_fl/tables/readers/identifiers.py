@@ -46,7 +46,9 @@ def read_identifiers(
         rounded = rounded or bool((np.abs(finite) > 2.0 ** (np.finfo(values.dtype).nmant + 1)).any())
         cells = cells.cast("float64")
         cells = compute.if_else(compute.is_finite(cells), cells, None)
-        cells = cells if rounded or (finite % 1).any() else cells.cast("int64")
+        if not rounded and not (finite % 1).any():
+            cells = cells.cast("int64")
+
     words, places = distinct_text(cells)
     abbreviated = (match for word in words if (match := _ROUNDED.fullmatch(word)))
     if rounded or any(int(match[2]) > len(match[1]) for match in abbreviated):
@@ -54,6 +56,7 @@ def read_identifiers(
             f"{path}, column {name!r}: long identifiers are stored as numbers and have lost their last "
             "digits, so different ones may look alike: export the column again as text"
         )
+
     distinct: dict[str, int] = {}
     indices = [
         -1 if word in _ABSENT or codes.match(word, ".") else distinct.setdefault(word, len(distinct))

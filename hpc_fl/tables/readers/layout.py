@@ -65,29 +65,35 @@ def detect_layout(text: TextFile, target: str, options: ReadOptions = DEFAULTS) 
     declared = _DECLARED.fullmatch(beginning.partition("\n")[0])
     lines = max(_MIN_LINES, beginning.count("\n"))
     mark = declared[1] if declared else _detect_delimiter(text, lines)
-    rows = _sample(text, mark, lines)[bool(declared) :]
+    rows = _sample(text, mark, lines)
+    if declared:
+        rows = rows[1:]
     if not rows:
         raise DataError(f"{text.path} has no rows")
     separated = (f"separated by {_DELIMITERS.get(mark, repr(mark))}",) if mark != "," else ()
-    if options.columns and (found := _without_header(text, rows, options)):
-        names, body = found
+    if options.columns and (headerless := _without_header(text, rows, options)):
+        names, body = headerless
         return TableLayout(mark, names, body[0][0] - 1, body, separated)
+
     top = _header_index(rows, target)
-    (line, header) = rows[top]
+    line, header = rows[top]
     below = rows[top + 1 :]
     if not options.legacy and is_data(header, [row for _, row in below], target):
         raise DataError(
             f"{text.path} seems to have no header, since {target!r} is a value in line {line} and below: "
             "name its columns in data.columns"
         )
-    units = len(below) > 1 and not _has_numbers(below[0][1]) and _has_numbers(below[1][1])
-    units = units and (options.legacy or not lacks_numbers_only(below[0][1], below[1][1]))
-    body = below[units:]
-    remarks = [
-        *separated,
-        *([f"names in line {line}"] if top else []),
-        *([f"line {below[0][0]} left out, which has no numbers"] if units else []),
-    ]
+
+    # A row without numbers between the header and the numbers holds units.
+    has_units = len(below) > 1 and not _has_numbers(below[0][1]) and _has_numbers(below[1][1])
+    has_units = has_units and (options.legacy or not lacks_numbers_only(below[0][1], below[1][1]))
+    body = below[1:] if has_units else below
+
+    remarks: list[str] = [*separated]
+    if top:
+        remarks.append(f"names in line {line}")
+    if has_units:
+        remarks.append(f"line {below[0][0]} left out, which has no numbers")
     start = body[0][0] - 1 if body else 0
     names = display_names(_column_names(text, mark, header, body), legacy=options.legacy)
     return TableLayout(mark, names, start, body, tuple(remarks))
@@ -109,7 +115,7 @@ def _without_header(
     """Return the declared names and the data rows, or None if the file has a header and may have one."""
     names = display_names(options.columns)
     body = [(line, row) for line, row in rows if not is_blank_or_comment(row, len(names))] or rows
-    (line, first) = body[0]
+    line, first = body[0]
     below = [row for _, row in body[1:]]
     width = Counter(len(row) for _, row in body).most_common(1)[0][0]
     has_header = is_header(first, below, names, codes_by_column(text.path, names, options))

@@ -87,7 +87,9 @@ class DeclaredCodes:
         if column_key(cell) in self.words:
             return True
         amount, _ = split_currency(cell)
-        return any(plain_number(one, decimal) in self.numbers for one in {amount, amount.removesuffix(".0")})
+        return any(
+            plain_number(text, decimal) in self.numbers for text in {amount, amount.removesuffix(".0")}
+        )
 
     def blank(self, column: pa.ChunkedArray, decimal: str) -> pa.ChunkedArray:
         """Return the column with null in place of each code."""
@@ -123,7 +125,9 @@ def codes_by_column(
     """
     declared = dict(options.missing) if isinstance(options.missing, Mapping) else {"*": options.missing}
     shared = declared.pop("*", ())
-    shared = () if by_name_only else shared
+    if by_name_only:
+        shared = ()
+
     keys = [*map(column_key, names)]
     known = {*keys, *map(column_key, options.exclude)}
     unknown = [repr(name) for name in declared if column_key(name) not in known]
@@ -131,6 +135,7 @@ def codes_by_column(
         raise DataError(
             f"data.missing: {path} has no column {few(unknown)}; it has {few([*filter(None, names)])}"
         )
-    own = {column_key(name): DeclaredCodes.of([*shared, *codes]) for name, codes in declared.items()}
+
+    by_key = {column_key(name): DeclaredCodes.of([*shared, *codes]) for name, codes in declared.items()}
     default = DeclaredCodes.of(shared)
-    return [own.get(key, default) for key in keys]
+    return [by_key.get(key, default) for key in keys]

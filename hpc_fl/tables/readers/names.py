@@ -33,9 +33,9 @@ def is_id_name(name: str) -> bool:
 
 def compose(text: str) -> str:
     """Return text with composed accents (Unicode's NFC), and without invisible characters."""
-    return (
-        text if text.isascii() or len(text) > MAX_NORMALISED else normalize("NFC", text.translate(_INVISIBLE))
-    )
+    if text.isascii() or len(text) > MAX_NORMALISED:
+        return text
+    return normalize("NFC", text.translate(_INVISIBLE))
 
 
 def column_key(name: str) -> str:

@@ -36,6 +36,8 @@ def require_arrays_fit(path: Path, names: Collection[str] | None = None) -> None
                     shape, _, dtype = np.lib.format.read_array_header_2_0(file)
             if not dtype.hasobject and math.prod(shape) * dtype.itemsize > member.file_size:
                 raise ValueError(f"{name} has less data than its shape {shape} needs")
-            unpacked += member.file_size * (member.compress_type != ZIP_STORED)
+            if member.compress_type != ZIP_STORED:
+                unpacked += member.file_size
+
     advice = "write it with np.savez, whose arrays are memory-mapped"
     require_memory(f"{path}: its unpacked arrays", 2 * unpacked, advice)

@@ -60,9 +60,14 @@ def open_parquet(
         names = display_names(schema.names, legacy=options.legacy)
         _check_declared_names(path, names, options)
         selection = select(path, names, target, features, options)
+
         # An unnamed column of records is the index of a pandas table.
-        kept = [one for one in selection.chosen if names[one] or not pa.types.is_nested(schema[one].type)]
-        selection = replace(selection, chosen=kept) if names[selection.chosen[-1]] else selection
+        kept = [
+            index for index in selection.chosen if names[index] or not pa.types.is_nested(schema[index].type)
+        ]
+        if names[selection.chosen[-1]]:
+            selection = replace(selection, chosen=kept)
+
         wanted = sorted({*selection.chosen, *([] if selection.id is None else [selection.id])})
         cells = dict(zip(wanted, _read_columns(path, metadata, schema, wanted), strict=True))
         ids = None
@@ -83,8 +88,8 @@ def open_parquet(
 
 
 def _check_declared_names(path: Path, names: Sequence[str], options: ReadOptions) -> None:
-    own = [column_key(name) for name in names if name]
-    if options.columns and options.header == "strict" and own != [*map(column_key, options.columns)]:
+    file_keys = [column_key(name) for name in names if name]
+    if options.columns and options.header == "strict" and file_keys != [*map(column_key, options.columns)]:
         raise DataError(
             f"data.columns is for files without a header, and {path} has names of its own ({few(names)}): "
             "remove data.columns"
@@ -99,19 +104,21 @@ def _read_columns(path: Path, metadata: Any, schema: pa.Schema, wanted: Sequence
     import pyarrow as pa
     from pyarrow import compute, parquet
 
-    if nested := [repr(schema[one].name) for one in wanted if pa.types.is_nested(schema[one].type)]:
+    if nested := [repr(schema[index].name) for index in wanted if pa.types.is_nested(schema[index].type)]:
         raise DataError(
             f"{path}: {few(nested)} holds lists or records: give each value a column of its own, or leave "
             "the column out by data.exclude"
         )
+
     # The metadata of single columns are not consulted: if they are damaged, Arrow aborts the process.
     groups = [metadata.row_group(number) for number in range(metadata.num_row_groups)]
     rows = sum(group.num_rows for group in groups)
     unpacked = sum(group.total_byte_size for group in groups)
     require_cells(path, rows, len(wanted), unpacked * len(wanted) / len(schema))
+
     # Columns of one name can be told apart by position only.
-    names = [schema[one].name for one in wanted] if len({*schema.names}) == len(schema) else None
-    text = [schema[one].name for one in wanted if str(schema[one].type).endswith(("string", "binary"))]
+    names = [schema[index].name for index in wanted] if len({*schema.names}) == len(schema) else None
+    text = [schema[index].name for index in wanted if str(schema[index].type).endswith(("string", "binary"))]
     try:
         with parquet.ParquetFile(path, metadata=metadata, read_dictionary=text, pre_buffer=False) as file:
             table = file.read(names, use_threads=len(wanted) <= _MOST_THREADED_COLUMNS)
@@ -123,9 +130,11 @@ def _read_columns(path: Path, metadata: Any, schema: pa.Schema, wanted: Sequence
     table.validate(full=True)
     if not len(table):
         raise DataError(f"{path} has no rows")
+
     chunks = [chunk for column in table.columns if _has_text_dictionary(column) for chunk in column.chunks]
     lengths = (compute.binary_length(chunk.dictionary).take(chunk.indices) for chunk in chunks)
-    require_cells(path, rows, len(wanted), 2 * sum(compute.sum(one).as_py() or 0 for one in lengths))
+    text_bytes = sum(compute.sum(cell_lengths).as_py() or 0 for cell_lengths in lengths)
+    require_cells(path, rows, len(wanted), 2 * text_bytes)
     return [_decoded(column) for column in table.columns]
 
 

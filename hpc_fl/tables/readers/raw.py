@@ -91,13 +91,13 @@ class RawTable:
     @property
     def target_names(self) -> list[str]:
         """The names of all target columns."""
-        return [one.name for one in self.targets]
+        return [target.name for target in self.targets]
 
     @property
     def unlabelled(self) -> NDArray[np.bool_]:
         """A boolean mask of the rows in which any target is missing."""
-        found: NDArray[np.bool_] = np.any([one.gaps for one in self.targets], 0)
-        return found
+        any_missing: NDArray[np.bool_] = np.any([target.gaps for target in self.targets], 0)
+        return any_missing
 
     def with_numbers(self, names: Collection[str]) -> RawTable:
         """Return the table with the named columns' :attr:`RawColumn.numbers`, also when it is read again."""
@@ -107,13 +107,14 @@ class RawTable:
         def read(column: RawColumn) -> RawColumn:
             return column.numbers if column.numbers and column_key(column.name) in keys else column
 
-        changed = [read(one) for one in (*self.features, *self.targets) if read(one) is not one]
+        changed = [read(column) for column in (*self.features, *self.targets) if read(column) is not column]
+        new_remarks = [f"{column.name!r}: {column.remark}" for column in changed if column.remark]
         return replace(
             self,
             features=tuple(map(read, self.features)),
             target=read(self.target),
             more=tuple(map(read, self.more)),
-            remarks=(*self.remarks, *(f"{one.name!r}: {one.remark}" for one in changed if one.remark)),
+            remarks=(*self.remarks, *new_remarks),
             again=None if again is None else lambda as_text: again(as_text).with_numbers(names),
         )
 

@@ -56,13 +56,14 @@ class _Header:
     def index(self, name: str) -> int:
         """Return the column ``name``: an exact match, or else the only match after normalisation."""
         for key in (str, normalise_name, column_key):
-            if len(found := self.matches(name, key)) > 1:
-                places = " and ".join(str(place + 1) for place in found[:3])
+            columns = self.matches(name, key)
+            if len(columns) > 1:
+                places = " and ".join(str(place + 1) for place in columns[:3])
                 raise DataError(
                     f"{self._path}: columns {places} are both called {name!r}: give them names of their own"
                 )
-            if found:
-                return found[0]
+            if columns:
+                return columns[0]
         raise DataError(
             f"{self._path} has no column {name!r}; it has {few([*filter(None, self._names)])}: see "
             "data.target, data.features, data.subject and data.id. If the file has no header, name its "
@@ -78,7 +79,9 @@ def select_columns(path: Path, present: Sequence[str], target: str, features: Se
     named = () if tuple(features) == ALL else features
     header = _Header(path, present)
     wanted = [header.index(name) for name in (*named, target)]
-    return wanted if named else [index for index in range(len(present)) if index != wanted[-1]] + wanted
+    if named:
+        return wanted
+    return [index for index in range(len(present)) if index != wanted[-1]] + wanted
 
 
 def select(
@@ -91,14 +94,18 @@ def select(
     """
     header = _Header(path, names)
     named = bool(features) and tuple(features) != ALL
-    *others, last = select_columns(path, names, target, features)
+    *feature_places, target_place = select_columns(path, names, target, features)
     id_ = None if options.id_column is None else header.index(options.id_column)
     excluded = {place for name in options.exclude for place in header.matches(name)}
-    if both := [repr(names[place]) for place in [*(others if named else ()), last] if place in excluded]:
+    asked_for = [*feature_places, target_place] if named else [target_place]
+    if both := [repr(names[place]) for place in asked_for if place in excluded]:
         raise DataError(
             f"data.exclude: {few(both)} is also the target or in data.features: remove it from one"
         )
-    chosen = [*(place for place in others if named or (place not in excluded and place != id_)), last]
+    if not named:
+        feature_places = [place for place in feature_places if place not in excluded and place != id_]
+    chosen = [*feature_places, target_place]
+
     remarks = [*_duplicate_warnings(names, chosen, header)]
     if absent := [repr(name) for name in options.exclude if not header.matches(name)]:
         remarks.append(f"warning: data.exclude names {few(absent)}, which the file does not have")

@@ -70,8 +70,10 @@ def _ods_ranges(path: str, sheet: str) -> list[Range]:
     """Return the merged ranges of an OpenDocument sheet, which the Excel library does not report."""
     with suppress(BadZipFile, KeyError), ZipFile(path) as archive:
         content = archive.read("content.xml")
-        tables = ElementTree.fromstring(content).iter(f"{_ODS}table") if b"-spanned" in content else ()
-        return [found for table in tables if table.get(f"{_ODS}name") == sheet for found in _spans(table)]
+        if b"-spanned" not in content:
+            return []
+        tables = ElementTree.fromstring(content).iter(f"{_ODS}table")
+        return [span for table in tables if table.get(f"{_ODS}name") == sheet for span in _spans(table)]
     return []
 
 
@@ -118,6 +120,7 @@ def main(path: str, nbytes: int, seconds: int, cells: int, fill_merged: int) -> 
     ):
         with suppress(ValueError, OSError):  # A lower limit is in force already.
             resource.setrlimit(kind, (limit, limit))
+
     sheets = []
     try:
         book = CalamineWorkbook.from_path(path)

@@ -126,15 +126,14 @@ class Columns:
                 totals.
         """
         rows = len(self.content)
-        (*others, target) = range(len(self.chosen))
+        *others, target = range(len(self.chosen))
         x = np.empty((rows, len(others)), np.float32)
         notes = list(remarks)
         names = list[str]()
         for column in others:
             if not self.asked and (reason := self.no_feature(column)):
-                notes += [f"{self.name(column)} {reason}"] * bool(
-                    reason != _EMPTY or self._header_name(column)
-                )
+                if reason != _EMPTY or self._header_name(column):
+                    notes.append(f"{self.name(column)} {reason}")
                 continue
             values, remarks = self._values(column)
             numbered = len(others) > 1 and is_id_name(self._header_name(column))
@@ -147,12 +146,14 @@ class Columns:
             notes += remarks
             x[:, len(names)] = values
             names.append(self.title(column))
+
         y, remarks = self._values(target)
         notes += remarks
         if not names:
             raise DataError(f"{self.path} has no column but {self.name(target)}: nothing to learn from")
         x = x[:, : len(names)]
         self.refuse_totals([*x.T, y])
+
         guessed = not self.asked and any(
             not name or is_id_name(name) for name in map(self._header_name, others)
         )
@@ -168,16 +169,18 @@ class Columns:
 
     def name(self, column: int) -> str:
         """Return a column's quoted name for messages, or "column N" if it has none."""
-        return (
-            repr(self._header_name(column))
-            if self._header_name(column)
-            else f"column {self.chosen[column] + 1}"
-        )
+        header_name = self._header_name(column)
+        return repr(header_name) if header_name else f"column {self.chosen[column] + 1}"
 
     def notes(self, column: int, remark: str, warning: str) -> list[str]:
         """Return the lines for a remark and a warning about a column, each of which may be empty."""
         name = self.name(column)
-        return [f"{name}: {remark}"] * bool(remark) + [f"warning: {name} {warning}"] * bool(warning)
+        lines: list[str] = []
+        if remark:
+            lines.append(f"{name}: {remark}")
+        if warning:
+            lines.append(f"warning: {name} {warning}")
+        return lines
 
     def sign(self, column: int) -> str:
         """Return a column's decimal mark."""
@@ -251,7 +254,9 @@ def abridged(notes: Sequence[str]) -> tuple[str, ...]:
     for prefix in ("", "warning: "):
         lines = [note for note in notes if note.startswith("warning: ") == bool(prefix)]
         rest = len(lines) - _MAX_NOTES
-        kept += lines[:_MAX_NOTES] + [f"{prefix}and likewise for {rest:,} more columns"] * (rest > 0)
+        kept += lines[:_MAX_NOTES]
+        if rest > 0:
+            kept.append(f"{prefix}and likewise for {rest:,} more columns")
     return tuple(kept)
 
 
@@ -273,4 +278,6 @@ def describe_id_values(values: Array, named: bool) -> str:
         return ""
     if values[-1] - values[0] == steps and (np.diff(values) == 1).all():
         return "only counts the rows"
-    return "" if not named else "numbers the rows" if len(np.unique(values)) == len(values) else REPEATS
+    if not named:
+        return ""
+    return "numbers the rows" if len(np.unique(values)) == len(values) else REPEATS

@@ -53,8 +53,10 @@ class TextFile:
         # With a wrong delimiter, a whole line is one cell. The limit is global, so it is only ever raised.
         csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
         with self.open() as file:
-            some = islice(file, lines)
-            reader = csv.reader(map(single_spaced, some) if mark == " " else some, delimiter=mark)
+            first_lines = islice(file, lines)
+            reader = csv.reader(
+                map(single_spaced, first_lines) if mark == " " else first_lines, delimiter=mark
+            )
             line = 1
             try:
                 for row in reader:
@@ -74,7 +76,8 @@ def read_table_text(path: Path, target: str, *, fill_merged: bool = True) -> Tex
     """Open a table as :func:`read_text` does. Raise DataError if the file or a line is too large."""
     require_memory(str(path), path.stat().st_size, "export fewer rows or columns")
     with path.open("rb") as file:
-        is_text = not is_workbook(start := file.read(8)) and not start.startswith(tuple(PACKED))
+        start = file.read(8)
+        is_text = not is_workbook(start) and not start.startswith(tuple(PACKED))
         file.seek(0)
         extent = _measure(path, file) if is_text else None
     text = read_text(path, target, fill_merged=fill_merged)
@@ -85,6 +88,7 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
     """Count a file's bytes and lines. Raise DataError at the first line that is too long."""
     nbytes = feeds = returns = line_start = longest = 0
     while block := file.read(_BLOCK):
+        # The first and the last line ending in the block. Lines between them are shorter than a block.
         ends = [place for end in b"\n\r" for place in (block.find(end), block.rfind(end)) if place >= 0]
         longest = max(longest, nbytes + min(ends, default=len(block)) - line_start)
         if longest > MAX_LINE_BYTES:
@@ -92,11 +96,16 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
                 f"{path}, line {max(feeds, returns) + 1} is longer than the limit of {MAX_LINE_BYTES:,} "
                 "bytes: is the file a table with one row per line?"
             )
-        line_start = nbytes + max(ends) + 1 if ends else line_start
-        nbytes = nbytes + len(block)
-        feeds = feeds + block.count(b"\n")
-        returns = returns + block.count(b"\r")
-    return Extent(nbytes, max(feeds, returns) + (line_start < nbytes), longest)
+        if ends:
+            line_start = nbytes + max(ends) + 1
+        nbytes += len(block)
+        feeds += block.count(b"\n")
+        returns += block.count(b"\r")
+
+    lines = max(feeds, returns)
+    if line_start < nbytes:  # The last line has no line ending.
+        lines += 1
+    return Extent(nbytes, lines, longest)
 
 
 def read_text(path: Path, target: str, *, fill_merged: bool = True) -> TextFile:

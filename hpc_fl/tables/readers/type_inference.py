@@ -63,9 +63,10 @@ class UntypedColumn:
         if self.legacy:
             return column
         markers = EXPORTED if column.kind == "text" else EXPORTED | REDCAP
-        if not (found := [word for word in self.words if word.casefold() in markers]):
+        marked = [word for word in self.words if word.casefold() in markers]
+        if not marked:
             return column
-        remark = f"{self._filled(found).sum()} cells such as {found[0]!r} count as missing"
+        remark = f"{self._filled(marked).sum()} cells such as {marked[0]!r} count as missing"
         return replace(column, remark=", ".join(filter(None, (column.remark, remark))))
 
     @property
@@ -80,17 +81,19 @@ class UntypedColumn:
             return self._text()
         if not self.legacy:
             answers = [word for word in present if word.casefold() not in REDCAP]
-            present = answers if answers or kind else present
+            if answers or kind:
+                present = answers
+
         with_digits = [word for word in present if not word.isalpha()]
         named = parse_named_dates(with_digits if kind != "number" else [], legacy=self.legacy)
         # In a column of one month, 12MAR2024 would pass for a number with a unit.
         are_dates = not self.legacy and 2 * len(named.days) > len(present)
         try_numbers = kind == "number" or (kind is None and not are_dates)
-        if try_numbers and (found := self._numbers(present, required=kind == "number")):
-            are_bands = kind is None and not self.legacy and self._are_bands(present, found.values)
-            return replace(self._text(), numbers=found) if are_bands else found
-        if found := self._dates(present, named, "" if known is None else known.order):
-            return found
+        if try_numbers and (numbers := self._numbers(present, required=kind == "number")):
+            are_bands = kind is None and not self.legacy and self._are_bands(present, numbers.values)
+            return replace(self._text(), numbers=numbers) if are_bands else numbers
+        if dates := self._dates(present, named, "" if known is None else known.order):
+            return dates
         if kind is not None:
             raise DataError(f"{self.path}, column {self.name!r}: got {present[0]!r}, expected a {kind}")
         return replace(self._text(), warning="" if self.legacy else self._mostly_dates(present, named))
@@ -115,18 +118,20 @@ class UntypedColumn:
         """
         if not present:
             return RawColumn(self.name, "number", np.full(len(self.places), np.nan))
-        found, remarks, warning = self._parse_numbers(present)
+        numbers, remarks, warning = self._parse_numbers(present)
         if remarks[0].endswith(" as 1"):  # yes/no stays categorical, because sites use different languages
             return None
-        values = self._values(dict(zip(present, found, strict=True)))
+        values = self._values(dict(zip(present, numbers, strict=True)))
         filled = self._filled(present)
         if not self.legacy:
             values[np.isinf(values)] = np.nan
+
         unparsed = filled & np.isnan(values)
         count = unparsed.sum()
         word = self._first(unparsed)
         if not count or (not self.is_target and count <= _MAX_UNPARSED * filled.sum()) or required:
-            remarks += [f"{count} cells without a number, as {word!r}, count as missing"] * bool(count)
+            if count:
+                remarks.append(f"{count} cells without a number, as {word!r}, count as missing")
             remark = ", ".join(filter(None, remarks))
             return RawColumn(self.name, "number", values, remark=remark, warning=warning)
         if count < filled.sum() / 2 and len(np.unique(values[~np.isnan(values)])) > _MAX_CODES:
@@ -151,13 +156,14 @@ class UntypedColumn:
             return True
         if len(present) > _MAX_CODES:
             return False
+
         by_word = np.full(len(self.words), np.nan)
         by_word[self.places] = values
         signs: dict[float, set[str]] = {}
         for word, value in zip(self.words, by_word.tolist(), strict=True):
             if word not in unparsed:
                 signs.setdefault(value, set()).add(word if word in bounds else "")
-        loses_some = bool(bands & unparsed) or any(len(found) > 1 for found in signs.values())
+        loses_some = bool(bands & unparsed) or any(len(spellings) > 1 for spellings in signs.values())
         # In a short table, measurements have few distinct values too, but seldom repeat.
         return loses_some and 2 * len(present) <= self._filled(present).sum()
 
@@ -176,12 +182,13 @@ class UntypedColumn:
                 match["number"] if match and (self.legacy or match["unit"] == unit) else word
                 for word, match in zip(bare, matches, strict=True)
             ]
-        found, remark = parse_numbers(bare, self.decimal)
+
+        numbers, remark = parse_numbers(bare, self.decimal)
         limits = (
             f"{word!r} as {read}" for word, read in zip(present, bare, strict=True) if limit.match(word)
         )
         remarks = [remark, amounts.remark, f"numbers without their {unit}" if unit else "", next(limits, "")]
-        return found, remarks, amounts.warning
+        return numbers, remarks, amounts.warning
 
     def _dates(self, present: Sequence[str], named: Dates, order: DateOrder) -> RawColumn | None:
         """Parse the column as dates, or return None if too few cells are. Raise DataError if ambiguous."""
@@ -196,11 +203,13 @@ class UntypedColumn:
                 f"{self.path}, column {self.name!r}: {error}: write dates as 2024-03-12, or leave the "
                 "column out by data.exclude"
             ) from None
+
         values = self._values(named.days | dates.days)
         unparsed = filled & np.isnan(values)
         if (count := unparsed.sum()) > _MAX_UNPARSED * filled.sum():
             return None
-        remark = f"{count} cells without a date, as {self._first(unparsed)!r}, count as missing" * bool(count)
+        example = self._first(unparsed)
+        remark = f"{count} cells without a date, as {example!r}, count as missing" if count else ""
         order = "" if named.days and not numeric else dates.order
         return RawColumn(self.name, "date", values, order=order, remark=remark, warning=named.warning)
 
@@ -218,14 +227,14 @@ class UntypedColumn:
         """Parse the column as categories, ignoring case and keeping the first spelling of each."""
         missing_words = self._missing.in_target if self.is_target else self._missing.in_text
         present = [(match[1] if (match := _WHOLE.fullmatch(word)) else word) for word in self.words]
-        first: dict[str, int] = {}
+        code_of: dict[str, int] = {}
         codes = [
-            -1 if (w := word.casefold()) in missing_words else first.setdefault(w, len(first))
+            -1 if (key := word.casefold()) in missing_words else code_of.setdefault(key, len(code_of))
             for word in present
         ]
         spelled = {word.casefold(): word for word in reversed(present)}
         values = np.array(codes, np.float64)[self.places]
-        return RawColumn(self.name, "text", values, tuple(spelled[word] for word in first))
+        return RawColumn(self.name, "text", values, tuple(spelled[word] for word in code_of))
 
 
 def parse_cell(path: str, column: str, word: str, kind: Kind, decimal: str) -> float:

@@ -51,8 +51,8 @@ def open_table(
     Raises:
         DataError: If the file cannot be read, exceeds a limit, lacks a column, or has ambiguous cells.
     """
-    known = {column_key(name): one for name, one in (known or {}).items()}
-    as_text = {name for name, one in known.items() if one.kind == "text"}
+    known = {column_key(name): known_type for name, known_type in (known or {}).items()}
+    as_text = {name for name, known_type in known.items() if known_type.kind == "text"}
 
     def again(names: Collection[str]) -> RawTable:
         types = dict.fromkeys(map(column_key, names), KnownType("text"))
@@ -83,13 +83,13 @@ def open_targets(
         return table
     without_ids = replace(options, id_column=None)
     more = tuple(
-        open_table(path, one, (first,), decimal, known, blank_rows=True, options=without_ids).target
-        for one in others
+        open_table(path, name, (first,), decimal, known, blank_rows=True, options=without_ids).target
+        for name in others
     )
     named = {*map(column_key, targets)}
 
     def joined(read: RawTable) -> RawTable:
-        kept = tuple(one for one in read.features if column_key(one.name) not in named)
+        kept = tuple(column for column in read.features if column_key(column.name) not in named)
         return replace(read, features=kept, more=more, again=again)
 
     def again(names: Collection[str]) -> RawTable:
@@ -124,13 +124,14 @@ def _to_raw_table(
             continue
         notes += columns.notes(column, parsed.remark, parsed.warning)
         features.append(parsed)
-    duplicates = [
-        name for name, number in Counter(normalise_name(one.name) for one in features).items() if number > 1
-    ]
+
+    name_counts = Counter(normalise_name(feature.name) for feature in features)
+    duplicates = [name for name, count in name_counts.items() if count > 1]
     if duplicates:
         raise DataError(
             f"{columns.path}: two columns are called {duplicates[0]!r}: give them names of their own"
         )
+
     parsed = _to_raw_column(columns, target, known or {}, is_target=True)
     notes += columns.notes(target, parsed.remark, parsed.warning)
     _refuse_totals(columns, [*features, parsed])
@@ -139,7 +140,7 @@ def _to_raw_table(
 
 def _refuse_totals(columns: Columns, found: Sequence[RawColumn]) -> None:
     """Raise DataError if the last row holds the sums of the other rows, or is labelled as a total."""
-    columns.refuse_totals([one.values for one in found if one.kind == "number"])
+    columns.refuse_totals([parsed.values for parsed in found if parsed.kind == "number"])
     for column in filter(is_text, columns.content.columns):
         word = column[-1].as_py()
         if (
@@ -164,6 +165,7 @@ def _to_raw_column(
         written = columns.content.column(column)
         missing = columns.selection.id_codes[place]
         return read_identifiers(columns.path, name, written, missing, rounded=place in columns.rounded)
+
     content = columns.cells(column)
     if declared is not None and declared.kind == "text" and not is_text(content):
         with suppress(ArrowInvalid):  # pandas stores integers as floats if some are missing
@@ -180,6 +182,7 @@ def _to_raw_column(
     if not is_text(content):
         values = content.cast("float64", safe=False).to_numpy()
         return RawColumn(name, "number", np.where(np.isfinite(values), values, np.nan))
+
     cells, codes = distinct_text(content)
     words = [" ".join(word.split()) for word in (cells if columns.legacy else map(compose, cells))]
     mark = columns.sign(column)

@@ -61,9 +61,10 @@ def read_sheet(path: Path, target: str, *, fill_merged: bool = True) -> tuple[Sh
     sheets = _convert(path, fill_merged)
     if not sheets:
         raise DataError(f"{path} has no rows")
-    with_target = [one for one in sheets if len(sheets) > 1 and _contains(one, target)]
-    sheet = max(with_target or sheets, key=lambda one: one.filled)
-    others = [repr(one.name) for one in with_target or sheets if one is not sheet]
+    with_target = [sheet for sheet in sheets if len(sheets) > 1 and _contains(sheet, target)]
+    candidates = with_target or sheets
+    sheet = max(candidates, key=lambda one: one.filled)
+    others = [repr(other.name) for other in candidates if other is not sheet]
     return sheet, f"a workbook, sheet {sheet.name!r}" + (f" without {few(others)}" if others else "")
 
 
@@ -91,21 +92,25 @@ def _convert(path: Path, fill_merged: bool) -> list[Sheet]:
             f"{format_bytes(MAX_UNPACKED_BYTES)}: {_AS_CSV}"
         )
     require_memory(f"{path}, which unpacks to {format_bytes(size)},", 4 * size, _AS_CSV)
+
     nbytes = min(memory_limit(), 1_000_000_000 + 40 * size)
     cells = min(max(MAX_SPARSE_CELLS, size), MAX_SHEET_CELLS)
-    limits = map(str, (nbytes, 20 + size // 1_000_000, cells, int(fill_merged)))
+    seconds = 20 + size // 1_000_000
+    limits = map(str, (nbytes, seconds, cells, int(fill_merged)))
     command = [sys.executable, "-P", str(_CONVERTER), str(path), *limits]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    *complete, _ = done.stdout.split(b"\n")
-    said = {key: value for line in complete for key, value in json.loads(line).items()}
-    if "sheets" in said:
-        return [Sheet(**sheet) for sheet in said["sheets"]]
+
+    *complete_lines, _ = done.stdout.split(b"\n")
+    report = {key: value for line in complete_lines for key, value in json.loads(line).items()}
+    if "sheets" in report:
+        return [Sheet(**sheet) for sheet in report["sheets"]]
+
     stderr = done.stderr.decode(errors="replace").strip()
-    if any(sign in said.get("error", stderr) for sign in _OUT_OF_MEMORY):
-        where = f"{path}, sheet {said['reading']!r}" if "reading" in said else path
+    if any(sign in report.get("error", stderr) for sign in _OUT_OF_MEMORY):
+        where = f"{path}, sheet {report['reading']!r}" if "reading" in report else path
         raise DataError(
             f"{where} is too large: the limits are {cells:,} cells up to the last filled row and column, and "
             f"{format_bytes(nbytes)} of memory. Delete stray cells far from the table, or {_AS_CSV}"
         )
-    why = said.get("error") or stderr.rpartition("\n")[2] or f"its reader ended with code {done.returncode}"
+    why = report.get("error") or stderr.rpartition("\n")[2] or f"its reader ended with code {done.returncode}"
     raise DataError(f"{path} cannot be read as an Excel workbook ({why}): save it as CSV")
