@@ -32,13 +32,15 @@ def read_npz(path: Path, target: str, features: Sequence[str], subject: str | No
     if features and tuple(features) != ALL:
         raise DataError(f"{path}: data.features chooses columns of a table, and an array x has no names")
     names = ["x", target, *([] if subject is None else [subject])]
-    arrays = _read_arrays(path, names, f"write it with np.savez(path, {', '.join(f'{n}=' for n in names)})")
+    keywords = ", ".join(f"{name}=" for name in names)
+    arrays = _read_arrays(path, names, f"write it with np.savez(path, {keywords})")
     if subject is None:
         return Table((), arrays["x"], arrays[target])
     if arrays[subject].shape != arrays["x"].shape[:1]:
         raise DataError(
             f"{path}: {subject!r} (data.subject) has shape {arrays[subject].shape}, expected (n,)"
         )
+
     distinct, codes = np.unique(arrays[subject], return_inverse=True)
     words = tuple(distinct.astype(str).tolist())
     values = np.where(np.isin(words, ("", "nan"))[codes], -1, codes).astype(np.float64)
@@ -63,11 +65,13 @@ def npz(path: str | Path, *, classes: int | None = None) -> Dataset:
         DataError: If the file is missing or damaged, or its arrays are missing or inconsistent.
     """
     path = Path(path)
-    found = _read_arrays(path, _NEEDED, _NPZ, optional=("groups", "groups_test"))
-    x, y, x_test, y_test = (found[name] for name in _NEEDED)
-    groups = found.get("groups")
-    of_test = found.get("groups_test")
-    return from_arrays(path.stem, x, y, x_test, y_test, groups=groups, classes=classes, groups_test=of_test)
+    arrays = _read_arrays(path, _NEEDED, _NPZ, optional=("groups", "groups_test"))
+    x, y, x_test, y_test = (arrays[name] for name in _NEEDED)
+    groups = arrays.get("groups")
+    groups_test = arrays.get("groups_test")
+    return from_arrays(
+        path.stem, x, y, x_test, y_test, groups=groups, classes=classes, groups_test=groups_test
+    )
 
 
 def _read_arrays(
@@ -124,18 +128,18 @@ def unlabelled(pattern: str, shape: tuple[int, ...], dtype: np.dtype) -> Array:
     Raises:
         DataError: If no file matches, or a file is unreadable, has another shape or has non-finite values.
     """
-    found = [Path(name) for name in sorted(glob.glob(pattern, recursive=True))]  # noqa: PTH207 - absolute, too
-    if not found:
+    paths = [Path(name) for name in sorted(glob.glob(pattern, recursive=True))]  # noqa: PTH207 - absolute, too
+    if not paths:
         raise DataError(f"{pattern} matches no file; expected .npy files, or .npz files with x")
-    return np.concatenate([_read_x(path, shape).astype(dtype, copy=False) for path in found])
+    return np.concatenate([_read_x(path, shape).astype(dtype, copy=False) for path in paths])
 
 
 def _read_x(path: Path, shape: tuple[int, ...]) -> Array:
     try:
         if is_archive := path.suffix.lower() == ".npz":
             require_arrays_fit(path)
-        read = np.load(path, allow_pickle=False)
-        x: Array = read["x"] if is_archive else read
+        loaded = np.load(path, allow_pickle=False)
+        x: Array = loaded["x"] if is_archive else loaded
     except (OSError, ValueError, KeyError, EOFError) as error:
         raise DataError(f"{path}: {error}; expected a .npy file, or an .npz file with x") from error
     if x.shape[1:] != shape or not np.isfinite(x).all():

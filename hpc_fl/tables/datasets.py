@@ -111,6 +111,7 @@ def files(
     )
     rules = replace(rules, blank_merged_cells=began is not None and began.blank_merged_cells)
     features = _without_subject(features, targets, subject)
+
     recipe = None
     if ranges or categories:
         if id is not None or classes is not None:
@@ -122,10 +123,13 @@ def files(
         )
     if train is None:
         return LocalData(site or "files", recipe=recipe)
-    own, shared = matching_files(train, test)
-    share = (0.0 if shared else _HOLDOUT) if holdout is None else holdout
-    chosen = SiteFiles(own, shared, site, share, split, grows, subject, began is not None and began.legacy)
-    reader = FileReader(chosen, targets, features, task, decimal, rules, least, began)
+
+    train_paths, test_paths = matching_files(train, test)
+    default_share = 0.0 if test_paths else _HOLDOUT
+    share = default_share if holdout is None else holdout
+    legacy = began is not None and began.legacy
+    site_files = SiteFiles(train_paths, test_paths, site, share, split, grows, subject, legacy)
+    reader = FileReader(site_files, targets, features, task, decimal, rules, least, began)
     if recipe is not None:
         return reader.declared(recipe)
     _check_combination(reader, prepare, id, classes)
@@ -145,12 +149,12 @@ def _without_subject(features: Sequence[str], targets: Sequence[str], subject: s
 
 
 def _check_combination(reader: FileReader, prepare: str | None, id_: str | None, classes: int | None) -> None:
-    several = len(reader.targets) > 1
-    if several and (id_ is not None or reader.files.grows or prepare == "none"):
+    several_targets = len(reader.targets) > 1
+    if several_targets and (id_ is not None or reader.files.grows or prepare == "none"):
         raise DataError(
             "data.target: several targets need data.prepare=auto, and exclude data.id and data.online"
         )
-    if classes is not None and (id_ is not None or prepare == "auto" or several):
+    if classes is not None and (id_ is not None or prepare == "auto" or several_targets):
         raise DataError("data.classes is for tables of numbers: list the target's classes in data.categories")
     if id_ is None:
         reader.rules.require_preprocessing_allowed(prepare, classes, reader.files.grows)
@@ -191,28 +195,31 @@ def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: 
             raise DataError("data.classes is for tables of numbers, and another site's table holds more")
         return reader.unprepared()
 
-    chosen = reader.files
-    waiting = LocalData(chosen.name, unprepared=unprepared, waits=True)
+    site_files = reader.files
+    waiting = LocalData(site_files.name, unprepared=unprepared, waits=True)
     fitted_before = reader.began is not None and reader.began.recipe is not None
     required = prepare == "auto" or reader.rules.needs_preprocessing or fitted_before
-    if (required and not chosen.grows) or len(reader.targets) > 1:
+    if (required and not site_files.grows) or len(reader.targets) > 1:
         return waiting
-    arrays = any(path.suffix.lower() == ".npz" for path in chosen.paths)
-    can_wait = prepare != "none" and not chosen.grows and classes is None and not arrays
+
+    has_arrays = any(path.suffix.lower() == ".npz" for path in site_files.paths)
+    could_preprocess = prepare != "none" and classes is None and not has_arrays
+    can_wait = could_preprocess and not site_files.grows
     try:
-        found, has_identifiers = reader.numbers(classes)
+        data, has_identifiers = reader.numbers(classes)
     except DataError as error:
-        if chosen.grows and prepare != "none" and classes is None and not arrays:
+        if site_files.grows and could_preprocess:
             unprepared()  # Raises the errors that a preprocessing would not remove.
             raise DataError(f"{error}. {_ONLINE_NEEDS_NUMBERS}") from error
         if not can_wait:
             raise
         return waiting
+
     # Other splits are those of differential privacy, whose epsilon a fitted preprocessing would void.
-    if has_identifiers and can_wait and chosen.split == "stratified":
+    if has_identifiers and can_wait and site_files.split == "stratified":
         tables = unprepared()
         noted = replace(tables, notes=(*tables.notes, _SCALED_FOR_IDENTIFIER))
         return replace(waiting, unprepared=lambda: noted)
     if prepare == "auto":
-        found = replace(found, notes=(*found.notes, _ONLINE_IS_UNSCALED))
-    return found if prepare == "none" else replace(found, unprepared=unprepared)
+        data = replace(data, notes=(*data.notes, _ONLINE_IS_UNSCALED))
+    return data if prepare == "none" else replace(data, unprepared=unprepared)

@@ -68,13 +68,15 @@ class FileReader:
         files = self.files
         recipe = None if self.began is None else as_preprocessor(self.began.recipe)
         tables = {path: self._open(path, recipe) for path in files.paths}
-        kept = {column_key(one.name) for one in recipe.features} if recipe else None
+
+        kept = {column_key(feature.name) for feature in recipe.features} if recipe else None
         screening = Screening(self.features, self.rules.categorical, kept=kept)
         screened = {
             path: self._screen(path, table.features, table.targets, table.ids, screening, table.names)
             for path, table in tables.items()
         }
         dropped = {key for path in files.own for key in screened[path].dropped}
+
         remarks = {path: [*table.remarks, *_unlabelled_remarks(table)] for path, table in tables.items()}
         names = files.party_names
         return RawSiteTables(
@@ -87,7 +89,7 @@ class FileReader:
             tuple(files.notes(remarks, screened)),
             split=files.split,
             rules=self.rules,
-            people={names[path]: one for path in files.own if (one := screened[path].people) is not None},
+            people={names[path]: codes for path in files.own if (codes := screened[path].people) is not None},
             shared_people=[screened[path].people for path in files.shared],
             subject=files.subject,
         )
@@ -101,14 +103,16 @@ class FileReader:
         files = self.files
         tables = {path: self._read_numeric(path) for path in files.paths}
         check_columns({str(path): table.columns for path, table in tables.items()})
-        sets = {path: self._as_dataset(path, table, classes) for path, table in tables.items()}
+        datasets = {path: self._as_dataset(path, table, classes) for path, table in tables.items()}
         screened = {path: self._screen_numbers(path, table) for path, table in tables.items()}
         columns = tables[files.own[0]].columns
-        data = files.parties({path: one.train for path, one in sets.items()}, screened, columns)
+        data = files.parties({path: dataset.train for path, dataset in datasets.items()}, screened, columns)
+
         steps = [data.provenance, *(_inference_provenance(tables[path], self.decimal) for path in files.own)]
-        if classes is None and (classes := max(one.classes or 0 for one in sets.values())):
-            in_test_set = max((sets[path].classes or 0 for path in files.shared), default=0)
+        if classes is None and (classes := max(dataset.classes or 0 for dataset in datasets.values())):
+            in_test_set = max((datasets[path].classes or 0 for path in files.shared), default=0)
             steps.append(of_inferred_classes(classes, in_test_set, "set data.classes"))
+
         arrays = {files.party_names[path]: (tables[path].x, tables[path].y) for path in files.own}
         notes = (
             *files.notes({path: table.remarks for path, table in tables.items()}, screened),
@@ -143,9 +147,9 @@ class FileReader:
         x, y = table.x, table.y
         if not len(x):
             raise DataError(f"{path} has no rows")
-        if self.task == "classification" and len(odd := y[y != np.floor(y)]):
+        if self.task == "classification" and len(fractional := y[y != np.floor(y)]):
             raise DataError(
-                f"{path}: {self.targets[0]!r} holds {odd[0]:g}: number classes 0, 1, 2, ..., or set "
+                f"{path}: {self.targets[0]!r} holds {fractional[0]:g}: number classes 0, 1, 2, ..., or set "
                 "data.task=regression"
             )
         y = y.astype(np.int64 if self.task == "classification" else np.float32)
@@ -160,10 +164,11 @@ class FileReader:
             return Screened() if table.ids is None else screening.screen((), (), table.ids)
         if self.began is not None:
             screening = replace(screening, kept={*map(column_key, table.columns)})
-        columns = [RawColumn(name, "number", one) for name, one in zip(table.columns, table.x.T, strict=True)]
-        return self._screen(
-            path, columns, [RawColumn(self.targets[0], "number", table.y)], table.ids, screening
-        )
+        columns = [
+            RawColumn(name, "number", values) for name, values in zip(table.columns, table.x.T, strict=True)
+        ]
+        target = RawColumn(self.targets[0], "number", table.y)
+        return self._screen(path, columns, [target], table.ids, screening)
 
     def _screen(
         self,
@@ -175,9 +180,10 @@ class FileReader:
         names: Sequence[str] = (),
     ) -> Screened:
         """Screen a table. Without a subject, also examine likely identifiers among its other columns."""
-        chosen = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
-        if ids is not None or not chosen:
+        may_have_unused = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
+        if ids is not None or not may_have_unused:
             return screening.screen(columns, targets or (), ids)
+
         plain = ColumnRules(columns=self.rules.columns, blank_merged_cells=self.rules.blank_merged_cells)
         legacy = self.files.legacy
 
@@ -185,8 +191,10 @@ class FileReader:
             as_text = dict.fromkeys([*features, *self.targets], KnownType("text"))
             return plain.open(path, self.targets, features, self.decimal or ".", as_text, legacy=legacy)
 
-        used = [*(one.name for one in columns), *self.targets]
-        if not (probed := _likely_identifiers(names or read(self.targets[:1]).names, used)):
+        used = [*(column.name for column in columns), *self.targets]
+        all_names = names or read(self.targets[:1]).names
+        probed = _likely_identifiers(all_names, used)
+        if not probed:
             return screening.screen(columns, targets or (), None)
         table = read(probed)
         return screening.screen(columns, targets or table.targets, None, [*map(_as_numbers, table.features)])
@@ -195,12 +203,13 @@ class FileReader:
 def _likely_identifiers(names: Sequence[str], used: Sequence[str]) -> list[str]:
     """Return the unused columns that are worth examining, if they have a name of their own."""
     counts = Counter(map(column_key, [*names, *used]))
-    likely = [
-        name
-        for index, name in enumerate(names)
-        if name and counts[column_key(name)] == 1
-        if (hint := name_hint(name)) in ("person", "id") or (not hint and index < _FIRST_COLUMNS)
-    ]
+    likely = []
+    for index, name in enumerate(names):
+        if not name or counts[column_key(name)] != 1:
+            continue
+        hint = name_hint(name)
+        if hint in ("person", "id") or (not hint and index < _FIRST_COLUMNS):
+            likely.append(name)
     return sorted(likely, key=lambda name: name_hint(name) != "person")[:_PROBED_COLUMNS]
 
 
@@ -224,9 +233,9 @@ def _inference_provenance(table: Table, decimal: str | None) -> Provenance:
 
 
 def _unlabelled_remarks(table: RawTable) -> Iterator[str]:
-    if without := int(table.unlabelled.sum()):
-        names = ", ".join(repr(one.name) for one in table.targets)
-        yield f"{names}: {without} rows without a value are left out"
+    if unlabelled_rows := int(table.unlabelled.sum()):
+        names = ", ".join(repr(target.name) for target in table.targets)
+        yield f"{names}: {unlabelled_rows} rows without a value are left out"
 
 
 def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:

@@ -17,5 +17,6 @@ def person_codes(ids: RawColumn) -> Int64Array:
         for word in ids.words
     )
     codes = (np.frombuffer(hashes, "<u8") >> np.uint64(1)).astype(np.int64)
-    found: Int64Array = np.append(codes, UNKNOWN)[ids.values.astype(np.int64)]
-    return found
+    # A missing cell has the index -1, which selects the appended UNKNOWN.
+    row_codes: Int64Array = np.append(codes, UNKNOWN)[ids.values.astype(np.int64)]
+    return row_codes

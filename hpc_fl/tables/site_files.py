@@ -90,6 +90,7 @@ class SiteFiles:
             require_training_rows(str(path), train, self.subject)
             test = part(path, held_out) if len(held_out) else None
             parties[self.party_names[path]] = LocalParty(part(path, train), test, columns)
+
         shared = [
             part(path, rows_with_people(screened[path].people, len(sources[path]))) for path in self.shared
         ]
@@ -102,8 +103,8 @@ class SiteFiles:
     def _sides(self, sources: Mapping[Path, Source], screened: Mapping[Path, Screened]) -> list[Sides]:
         if self.subject is None:
             return [split_rows(sources[path], self.share, self.split, grows=self.grows) for path in self.own]
-        people = [one for path in self.own if (one := screened[path].people) is not None]
-        labels = [one for path in self.own if (one := sources[path].labels) is not None]
+        people = [codes for path in self.own if (codes := screened[path].people) is not None]
+        labels = [classes for path in self.own if (classes := sources[path].labels) is not None]
         independent = self.grows or self.split == "content"
         strata = labels if labels and self.split == "stratified" else None
         return split_people(people, strata, self.share, independent=independent)
@@ -115,14 +116,14 @@ class SiteFiles:
             path: [*remarks.get(path, ()), *(f"{_WARNING}{line}" for line in screened[path].warnings)]
             for path in self.paths
         }
-        both = (f"{_WARNING}{prefix}{line}" for line in self._people_in_both(screened))
-        return [*notes_on_files(lines, prefix), *both]
+        overlap_warnings = (f"{_WARNING}{prefix}{line}" for line in self._people_in_both(screened))
+        return [*notes_on_files(lines, prefix), *overlap_warnings]
 
     def _people_in_both(self, screened: Mapping[Path, Screened]) -> Iterator[str]:
         if self.subject is None or not self.shared:
             return
         train, test = (
-            np.concatenate([one for path in paths if (one := screened[path].people) is not None])
+            np.concatenate([codes for path in paths if (codes := screened[path].people) is not None])
             for paths in (self.own, self.shared)
         )
         if both := np.count_nonzero(np.intersect1d(train, test) != UNKNOWN):
@@ -134,17 +135,17 @@ class SiteFiles:
 
 def notes_on_files(remarks: Mapping[Path, Sequence[str]], prefix: str = "") -> list[str]:
     """Return one note for all files that have the same remarks, and then one for each warning."""
-    plain: dict[str, list[str]] = {}
-    warnings: dict[str, list[str]] = {}
+    files_by_remark: dict[str, list[str]] = {}
+    files_by_warning: dict[str, list[str]] = {}
     for path, lines in remarks.items():
         if joined := "; ".join(line for line in lines if not line.startswith(_WARNING)):
-            plain.setdefault(joined, []).append(path.name)
+            files_by_remark.setdefault(joined, []).append(path.name)
         for line in lines:
             if line.startswith(_WARNING):
-                warnings.setdefault(line.removeprefix(_WARNING), []).append(path.name)
+                files_by_warning.setdefault(line.removeprefix(_WARNING), []).append(path.name)
     return [
-        *(f"{prefix}{few(names, 4)}: {line}" for line, names in plain.items()),
-        *(f"{_WARNING}{prefix}{few(names, 4)}: {line}" for line, names in warnings.items()),
+        *(f"{prefix}{few(names, 4)}: {line}" for line, names in files_by_remark.items()),
+        *(f"{_WARNING}{prefix}{few(names, 4)}: {line}" for line, names in files_by_warning.items()),
     ]
 
 

@@ -120,20 +120,26 @@ class VerticalTable:
             DataError: If the file cannot be read, or an id occurs in several rows.
         """
         table, labels, subjects = _read_columns(path, id_, target, subject, features, decimal, rules, legacy)
+
         notes = [*table.remarks]
         absent = table.target.gaps
-        if without := int(absent.sum()):
-            notes.append(f"{without} rows without an id are left out")
-        if labels is not None and subjects is not None and (without := int((subjects.gaps & ~absent).sum())):
-            notes.append(f"warning: {without} rows have no {subject!r} (data.subject), and are not used")
-            absent = absent | subjects.gaps
+        if without_id := int(absent.sum()):
+            notes.append(f"{without_id} rows without an id are left out")
+        if labels is not None and subjects is not None:
+            without_subject = int((subjects.gaps & ~absent).sum())
+            if without_subject:
+                notes.append(
+                    f"warning: {without_subject} rows have no {subject!r} (data.subject), and are not used"
+                )
+                absent = absent | subjects.gaps
+
         kept = np.flatnonzero(~absent)
         ids = [table.target.words[int(code)] for code in table.target.values[kept]]
         _require_distinct(path, id_, ids, kept)
         return cls(
             name,
             ids,
-            tuple(one.rows(kept) for one in table.features),
+            tuple(column.rows(kept) for column in table.features),
             None if labels is None else labels.rows(kept),
             target,
             task,
@@ -158,12 +164,14 @@ class VerticalTable:
         """
         if self.subjects is None:
             names = (normalise_id(self.ids[row]).encode() for row in rows)
-            hashes = [blake2b(one, digest_size=8, person=b"hpc_fl sides").digest() for one in names]
+            hashes = [blake2b(name, digest_size=8, person=b"hpc_fl sides").digest() for name in names]
             drawn = np.frombuffer(b"".join(hashes), np.uint64) * 2.0**-64
         else:
             drawn = person_codes(self.subjects)[rows] * 2.0**-63
+
         splits = np.where(drawn < self.share, HELD_OUT, TRAINED).astype(np.int8)
         labelled = ~self._task_and_target[1].rows(rows).gaps
+        # If no labelled row is held out by chance, the one with the lowest hash is.
         if self.share and labelled.any() and not (splits[labelled] == HELD_OUT).any():
             splits[drawn == drawn[labelled].min()] = HELD_OUT
         return np.where(labelled, splits, ASKED).astype(np.int8)
@@ -184,6 +192,7 @@ class VerticalTable:
             recipe = recipe.for_site(unprepared.rules)
             data = unprepared.prepared(recipe)
             warnings = [f"{line} ({self.name})" for line in recipe.strange(table)]
+
         parts = [np.flatnonzero(sides == side) for side in (TRAINED, HELD_OUT, ASKED)]
         x = recipe.x(table)
         y = [recipe.y(table.target.rows(part)) for part in parts[:ASKED]]
@@ -196,17 +205,22 @@ class VerticalTable:
         """The task and the target column, or a regression on zeros if another site owns the target."""
         if self.target is None:
             return "regression", RawColumn(self.wanted, "number", np.zeros(len(self.ids)))
-        return self.task, (self.task == "regression" and self.target.numbers) or self.target
+        if self.task == "regression":
+            return self.task, self.target.numbers or self.target
+        return self.task, self.target
 
     def _unprepared(
         self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
     ) -> RawSiteTables:
         task, target = self._task_and_target
         whole = RawTable(tuple(self.features), target)
-        whole = whole if recipe is None else recipe.as_fitted(whole)
-        kept = None if recipe is None else {column_key(one.name) for one in recipe.features}
+        kept: set[str] | None = None
+        if recipe is not None:
+            whole = recipe.as_fitted(whole)
+            kept = {column_key(feature.name) for feature in recipe.features}
         screened = replace(self.screening, kept=kept).screen(whole.features, [whole.target], self.subjects)
-        features = tuple(one.rows(rows) for one in whole.features)
+
+        features = tuple(column.rows(rows) for column in whole.features)
         table = RawTable(features, whole.target.rows(rows), names=self.names)
         rules = self.rules.within(self.names)
         return RawSiteTables(
@@ -269,8 +283,8 @@ def _require_distinct(path: Path, id_: str, ids: Sequence[str], rows: NDArray[np
     normalised = [*map(normalise_id, ids)]
     counts = Counter(normalised)
     if repeated := sum(count > 1 for count in counts.values()):
-        number = int(rows[normalised.index(counts.most_common(1)[0][0])]) + 1
+        row_number = int(rows[normalised.index(counts.most_common(1)[0][0])]) + 1
         raise DataError(
-            f"{path}: {repeated} values of {id_!r} are in more than one row, as that of row {number}: "
+            f"{path}: {repeated} values of {id_!r} are in more than one row, as that of row {row_number}: "
             "expected one row for each"
         )

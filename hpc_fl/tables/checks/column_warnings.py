@@ -49,9 +49,9 @@ class Finding:
 def warning_lines(party: str, findings: Iterable[Finding]) -> list[str]:
     """Return one line for each kind of finding in a party's table."""
     by_advice: dict[str, list[str]] = {}
-    for one in findings:
-        by_advice.setdefault(one.advice, []).append(f"{one.column!r} {one.detail}")
-    return [f"warning: {party}: {few(found)}: {advice}" for advice, found in by_advice.items()]
+    for finding in findings:
+        by_advice.setdefault(finding.advice, []).append(f"{finding.column!r} {finding.detail}")
+    return [f"warning: {party}: {few(details)}: {advice}" for advice, details in by_advice.items()]
 
 
 def required_surprise(columns: int) -> float:
@@ -81,11 +81,12 @@ def _is_missing_code(at: int, distinct: NDArray[np.float32], counts: NDArray[np.
     code = float(distinct[at])
     repeats = counts[at]
     # A column may have several codes, such as 998 and 999, or -8 and -9.
-    others = distinct != 0 if code == 0 else ~(np.isin(distinct, _CODES) & (distinct / code > 0.7))
+    others = (distinct != 0) if code == 0 else ~(np.isin(distinct, _CODES) & (distinct / code > 0.7))
     rest = distinct[others].astype(np.float64)
     rest_counts = counts[others]
     if not len(rest):
         return False
+
     if code == 0:
         mean = np.average(rest, weights=rest_counts)
         deviation = np.sqrt(np.average((rest - mean) ** 2, weights=rest_counts))
@@ -94,6 +95,7 @@ def _is_missing_code(at: int, distinct: NDArray[np.float32], counts: NDArray[np.
         )
     if code < 0 <= rest[0]:
         return bool(code < -1 or rest[0] > 1)  # -1, 0 and 1 are ordinary values.
+
     gap = max(code - rest[-1], rest[0] - code)
     spread = rest[-1] - rest[0]
     if abs(code) < 10:
@@ -133,6 +135,7 @@ def _gives_away(among_empty: NDArray[np.intp], sizes: NDArray[np.intp], surprise
     margins = np.stack([sizes, rows - sizes], 1)
     if not groups.all():
         return False
+
     in_class = np.stack([among_empty, sizes - among_empty], 1)
     observed = np.stack([in_class, groups - in_class], 1)  # (class, in it or not, empty or not)
     expected = margins[:, :, None] * groups / rows
@@ -152,12 +155,13 @@ def leaking_inputs(names: Sequence[str], x: NDArray[Any], target: str, y: NDArra
     else:
         no = (y == 0)[:, None]
         yes = (y == 1)[:, None]
-        orders = lgamma(len(y) + 1) - lgamma(no.sum() + 1) - lgamma(yes.sum() + 1)
-        if not (no | yes).all() or orders < required_surprise(2 * len(names)):
+        # The logarithm of the number of ways in which the two classes can be arranged among the rows.
+        log_orders = lgamma(len(y) + 1) - lgamma(no.sum() + 1) - lgamma(yes.sum() + 1)
+        if not (no | yes).all() or log_orders < required_surprise(2 * len(names)):
             return
-        leaks = (x.max(0, where=no, initial=-np.inf) < x.min(0, where=yes, initial=np.inf)) | (
-            x.max(0, where=yes, initial=-np.inf) < x.min(0, where=no, initial=np.inf)
-        )
+        yes_is_higher = x.max(0, where=no, initial=-np.inf) < x.min(0, where=yes, initial=np.inf)
+        no_is_higher = x.max(0, where=yes, initial=-np.inf) < x.min(0, where=no, initial=np.inf)
+        leaks = yes_is_higher | no_is_higher
     for index in np.flatnonzero(leaks).tolist():
         advice = "if it is recorded after the outcome, exclude it with data.exclude"
         yield Finding(names[index], f"alone predicts {target!r}", advice)
@@ -169,5 +173,5 @@ def _correlations(x: NDArray[Any], y: Floats) -> Floats:
     squares = np.einsum("ij,ij->j", x, x, dtype=np.float64) - x.sum(0, dtype=np.float64) ** 2 / len(x)
     varies = x.min(0) < x.max(0)
     with np.errstate(divide="ignore", invalid="ignore"):
-        found: Floats = np.einsum("ij,i->j", x, y, dtype=np.float64) / np.sqrt(squares * (y @ y))
-    return np.where(varies, found, np.nan)
+        correlations: Floats = np.einsum("ij,i->j", x, y, dtype=np.float64) / np.sqrt(squares * (y @ y))
+    return np.where(varies, correlations, np.nan)

@@ -75,17 +75,19 @@ def find_identifiers(
         The findings, beginning with the column that is most likely to identify people.
     """
     others = _ComparedColumns(targets[:1], columns[:_COMPARED_COLUMNS])
-    found = []
+    findings = []
     for column in filter(_may_identify, columns):
         groups = _Groups(column)
         hint = name_hint(column.name)
         declared = column_key(column.name) in categorical
         if role := _role(groups, hint, others, declared=declared):
             confirmed = hint in ("person", "id") or is_counter_name(column.name) or groups.long_serials
-            found.append(Finding(column, role, len(groups.distinct), confirmed))
+            findings.append(Finding(column, role, len(groups.distinct), confirmed))
+
+    # Within a role, named columns with few values come first, and other columns with many.
     order = ("named", "repeated", "suspected", "counter")
     return sorted(
-        found, key=lambda one: (order.index(one.role), one.distinct * (1 if one.role == "named" else -1))
+        findings, key=lambda one: (order.index(one.role), one.distinct * (1 if one.role == "named" else -1))
     )
 
 
@@ -106,7 +108,10 @@ def _may_identify(column: RawColumn) -> bool:
     if column.kind != "number":
         return column.kind == "text"
     first = column.values[:_SAMPLED_VALUES]
-    return not (first % 1 > 0).any() or 3 * int((first[1:] == first[:-1]).sum()) > len(first)
+    if not (first % 1 > 0).any():
+        return True
+    repeats = int((first[1:] == first[:-1]).sum())
+    return 3 * repeats > len(first)
 
 
 class _Groups:
@@ -150,9 +155,9 @@ class _Groups:
         order = np.argsort(self.values, kind="stable")
         rows = self.rows[order]
         same = np.diff(self.values[order]) == 0
-        at = np.flatnonzero(same)
-        at = at[:: len(at) // _COMPARED_PAIRS + 1]
-        return rows[at], rows[at + 1], rows[np.append(True, ~same)]
+        pair_starts = np.flatnonzero(same)
+        pair_starts = pair_starts[:: len(pair_starts) // _COMPARED_PAIRS + 1]
+        return rows[pair_starts], rows[pair_starts + 1], rows[np.append(True, ~same)]
 
 
 class _ComparedColumns:
@@ -165,8 +170,13 @@ class _ComparedColumns:
     @cached_property
     def _encoded(self) -> tuple[NDArray[np.int32], NDArray[np.float64]]:
         """The rank of each cell in its column, and the probability that two rows agree in each column."""
-        ranks = np.array([np.unique(one.values, return_inverse=True)[1] for one in self.columns], np.int32)
-        return ranks, np.array([np.square(np.bincount(one) / len(one)).sum() for one in ranks])
+        ranks = np.array(
+            [np.unique(column.values, return_inverse=True)[1] for column in self.columns], np.int32
+        )
+        chance = np.array(
+            [np.square(np.bincount(cell_ranks) / len(cell_ranks)).sum() for cell_ranks in ranks]
+        )
+        return ranks, chance
 
     def constant_within(self, groups: _Groups, *, turns: int = 0) -> tuple[bool, bool]:
         """Return whether the target, and whether any other column, is constant within each group.
@@ -174,18 +184,19 @@ class _ComparedColumns:
         ``turns`` is how often the column must change direction along the groups' values. It rules out columns
         that are derived from a measurement, such as an age group.
         """
-        (ranks, chance) = self._encoded
-        (one, other, first) = groups.pairs
-        agreement = (ranks[:, one] == ranks[:, other]).mean(1)
+        ranks, chance = self._encoded  # (columns, rows) and (columns,)
+        left_rows, right_rows, first_rows = groups.pairs
+        agreement = (ranks[:, left_rows] == ranks[:, right_rows]).mean(1)
+
         constant = np.zeros(len(self.columns), bool)
         for index in np.flatnonzero(agreement >= _CONSTANT):
             column = self.columns[index]
-            steps = np.diff(ranks[index, first])
-            renames = column.kind == "text" and len(np.unique(ranks[index, first])) == len(first)
+            steps = np.diff(ranks[index, first_rows])
+            renames = column.kind == "text" and len(np.unique(ranks[index, first_rows])) == len(first_rows)
             constant[index] = (
                 column is not groups.column
                 and not renames
-                and len(one) * _divergence(agreement[index], chance[index]) > _SIGNIFICANT
+                and len(left_rows) * _divergence(agreement[index], chance[index]) > _SIGNIFICANT
                 and np.count_nonzero(np.diff(np.sign(steps[steps != 0]))) >= turns
             )
         return bool(constant[: self.targets].any()), bool(constant[self.targets :].any())
@@ -195,7 +206,9 @@ def _divergence(seen: float, chance: float) -> float:
     """Return the exponent of Chernoff's bound on a rate of at least ``seen``, for one trial."""
     if seen <= chance:
         return 0.0
-    return seen * log(seen / chance) + ((1 - seen) * log((1 - seen) / (1 - chance)) if seen < 1 else 0.0)
+    agreeing = seen * log(seen / chance)
+    disagreeing = (1 - seen) * log((1 - seen) / (1 - chance)) if seen < 1 else 0.0
+    return agreeing + disagreeing
 
 
 def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared: bool) -> Role | None:
@@ -212,8 +225,12 @@ def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared
     if distinct < (_MIN_VALUES if hint == "id" else _MIN_VALUES_UNNAMED):
         return None
     if text:
-        usual = 1 if hint == "id" and groups.small else 2
-        needed = 4 if declared else 3 if hint == "attribute" else usual
+        if declared:
+            needed = 4
+        elif hint == "attribute":
+            needed = 3
+        else:
+            needed = 1 if hint == "id" and groups.small else 2
         return "repeated" if _text_evidence(groups, hint, others) >= needed else None
     return _role_of_numbers(groups, hint, others)
 

@@ -70,29 +70,36 @@ class Screening:
             unused: Some of its other columns, which may show that rows belong to one person.
         """
         categorical = {*map(column_key, self.categorical)}
-        found = find_identifiers([*columns, *unused], targets, categorical)
+        findings = find_identifiers([*columns, *unused], targets, categorical)
         used = {id(column) for column in columns}
+
         warnings = []
         if ids is not None:
             people = person_codes(ids)
-            found = _besides_subject([one for one in found if id(one.column) in used], people)
-            if without := int((people == UNKNOWN).sum()):
-                warnings.append(f"{without} rows have no {ids.name!r} (data.subject), and are not used")
-        elif person := next((one for one in found if one.role != "counter"), None):
+            findings = _besides_subject(
+                [finding for finding in findings if id(finding.column) in used], people
+            )
+            if unknown_rows := int((people == UNKNOWN).sum()):
+                warnings.append(f"{unknown_rows} rows have no {ids.name!r} (data.subject), and are not used")
+        elif person := next((finding for finding in findings if finding.role != "counter"), None):
             people = _with_unknown_as_one(person_codes(person.column))
             warnings.append(_suggest_subject(person, len(people)))
         else:
             people = None
-        found = [one for one in found if id(one.column) in used and one.role != "suspected"]
+
+        findings = [
+            finding for finding in findings if id(finding.column) in used and finding.role != "suspected"
+        ]
         fates: dict[tuple[str, str], list[str]] = {}
-        dropped = set()
+        dropped: set[str] = set()
         avoidable = False
-        for one in found:
-            stays, why = self._fate(one, no_others=len(found) == len(columns))
-            avoidable |= why == _AS_THEY_ARE and one.confirmed
-            what = "only numbers the rows" if one.role == "counter" else "seems to identify people"
-            fates.setdefault((what, why), []).append(repr(one.column.name))
-            dropped |= set() if stays else {column_key(one.column.name)}
+        for finding in findings:
+            stays, why = self._fate(finding, no_others=len(findings) == len(columns))
+            avoidable |= why == _AS_THEY_ARE and finding.confirmed
+            what = "only numbers the rows" if finding.role == "counter" else "seems to identify people"
+            fates.setdefault((what, why), []).append(repr(finding.column.name))
+            if not stays:
+                dropped.add(column_key(finding.column.name))
         warnings += [f"{few(names, _NAMED_FINDINGS)} {what}, {why}" for (what, why), names in fates.items()]
         return Screened(people, frozenset(dropped), tuple(warnings), avoidable)
 
@@ -136,7 +143,7 @@ def _besides_subject(found: Sequence[Finding], people: Int64Array) -> list[Findi
         pairs = people_per_value(one.column.values, people)[1].sum()
         return not one.confirmed and bool(_NEARLY_ALL * pairs <= subjects < _NEARLY_ALL * len(people))
 
-    return [one for one in found if not groups_subjects(one)]
+    return [finding for finding in found if not groups_subjects(finding)]
 
 
 def _with_unknown_as_one(people: Int64Array) -> Int64Array:
@@ -165,6 +172,6 @@ def without_columns(table: RawTable, keys: Collection[str]) -> RawTable:
     again = table.again
     return replace(
         table,
-        features=tuple(one for one in table.features if column_key(one.name) not in keys),
+        features=tuple(column for column in table.features if column_key(column.name) not in keys),
         again=None if again is None else lambda names: without_columns(again(names), keys),
     )

@@ -38,24 +38,26 @@ def unlike_the_others(names: Sequence[str], own: Profile, pooled: Moments) -> It
         # By Cantelli's inequality, the other tables have one value at most with this probability.
         chance = others.deviation**2 / (others.deviation**2 + distance**2)
         unlikely = -own.count * np.log(chance) > surprise
-        variance = (own.squares + others.count * others.deviation**2) / (own.count + others.count - 2)
+
+        # Student's two-sample t statistic, and about the negative logarithm of its tail probability.
+        degrees_of_freedom = own.count + others.count - 2
+        variance = (own.squares + others.count * others.deviation**2) / degrees_of_freedom
         t_squared = distance**2 / (variance * (1 / own.count + 1 / others.count))
-        significant = (
-            (own.count + others.count - 2) / 2 * np.log1p(t_squared / (own.count + others.count - 2))
-        )
+        significance = degrees_of_freedom / 2 * np.log1p(t_squared / degrees_of_freedom)
+
     measurement = (own.whole == 0) | (np.abs(own.mean) > _MAX_LEVELS)
     constant = (own.distinct == 1) & (own.count >= _MIN_CONSTANT_VALUES) & (unlikely | measurement)
     far = (
-        (own.count >= _MIN_VALUES) & (distance > _OUTLIER_STDS * others.deviation) & (significant > surprise)
+        (own.count >= _MIN_VALUES) & (distance > _OUTLIER_STDS * others.deviation) & (significance > surprise)
     )
+    empty = (own.count == 0) & (own.rows >= _MIN_CONSTANT_VALUES)
+
     for index in np.flatnonzero(varies_elsewhere & constant).tolist():
         yield Finding(names[index], f"is always {own.mean[index]:g}, and varies elsewhere", _NOT_RECORDED)
     for index in np.flatnonzero(varies_elsewhere & far & ~constant).tolist():
         means = f"has a mean of {own.mean[index]:.4g}, and {others.mean[index]:.4g} in all other tables"
         yield Finding(names[index], means, "is it in another unit?")
-    for index in np.flatnonzero(
-        varies_elsewhere & (own.count == 0) & (own.rows >= _MIN_CONSTANT_VALUES)
-    ).tolist():
+    for index in np.flatnonzero(varies_elsewhere & empty).tolist():
         advice = "the model can take its absence for a sign of this site; see data.exclude"
         yield Finding(names[index], "is missing in every row, and recorded elsewhere", advice)
 
@@ -65,20 +67,24 @@ def shifted_codes(
 ) -> Iterator[tuple[str, Finding]]:
     """Find columns that some tables number from 0 and others from 1, with their parties (collective)."""
     enough = _MIN_CONSTANT_VALUES + 2 * log(max(len(names), 1))
-    own = [
-        (party, int(index), int(one.low[index]), int(one.high[index]))
-        for party, one in profiles.items()
-        for index in np.flatnonzero(
-            ((one.low == 0) | (one.low == 1))
-            & (one.whole == 1)
-            & (one.count >= enough)
-            & (one.distinct == one.high - one.low + 1)
-            & (one.distinct > 1)
-            & (one.distinct <= _MAX_LEVELS + 1)
+    coded_columns: list[tuple[str, int, int, int]] = []
+    for party, profile in profiles.items():
+        # Codes are a few consecutive integers from 0 or 1.
+        holds_codes = (
+            ((profile.low == 0) | (profile.low == 1))
+            & (profile.whole == 1)
+            & (profile.count >= enough)
+            & (profile.distinct == profile.high - profile.low + 1)
+            & (profile.distinct > 1)
+            & (profile.distinct <= _MAX_LEVELS + 1)
         )
-    ]
-    ranges = sites.union((index, low, high) for _, index, low, high in own)
-    for party, index, low, high in own:
+        coded_columns += [
+            (party, int(index), int(profile.low[index]), int(profile.high[index]))
+            for index in np.flatnonzero(holds_codes)
+        ]
+
+    ranges = sites.union((index, low, high) for _, index, low, high in coded_columns)
+    for party, index, low, high in coded_columns:
         top = high + 1 - low
         if (index, 0, top - 1) in ranges and (index, 1, top) in ranges and (index, 0, top) not in ranges:
             detail = f"is coded {low} to {high}, and {1 - low} to {top - low} in another table"
@@ -108,9 +114,8 @@ def unlike_categories(
         return
     # A table that has one of the absent categories must then lack one of this table's.
     if (unshared := shared & (tables <= tables[absent].max())).any():
-        here, there = (
-            [words[index] for index in np.flatnonzero(mask).tolist()] for mask in (unshared, absent)
-        )
+        here = [words[index] for index in np.flatnonzero(unshared).tolist()]
+        there = [words[index] for index in np.flatnonzero(absent).tolist()]
         detail = f"has {few(here, 4)} where other tables have {few(there, 4)}"
         yield Finding(name, detail, "use one spelling for each category at every site")
     elif absent.sum() == len(words) - 1:
@@ -123,8 +128,8 @@ def warned_columns(names: Sequence[str], findings: Iterable[Finding], sites: Sit
     """Return a remark that names the columns about which any site has a warning, if any (collective)."""
     if not sites.several:
         return []
-    own = {one.column for one in findings}
-    counts = sites.sum(np.array([name in own for name in names], np.int64))
+    warned_here = {finding.column for finding in findings}
+    counts = sites.sum(np.array([name in warned_here for name in names], np.int64))
     if not (warned := [repr(names[index]) for index in np.flatnonzero(counts).tolist()]):
         return []
     return [f"warning: some sites have warnings about {few(warned)}, which each site shows in its own output"]
@@ -149,13 +154,16 @@ def numeric_warnings(
     """
     names = [*columns, target]
     values = {party: [*x.T, y] for party, (x, y) in tables.items()}
-    profiles = {party: Profile.of(one, np.arange(len(one[-1]))) for party, one in values.items()}
+    profiles = {party: Profile.of(arrays, np.arange(len(arrays[-1]))) for party, arrays in values.items()}
     pooled = Moments.pooled([*profiles.values()], len(names), sites.sum)
-    found = {party: [*missing_codes(names, values[party], profiles[party])] for party in tables}
+
+    by_party = {party: [*missing_codes(names, values[party], profiles[party])] for party in tables}
     for party, (_, y) in tables.items():
         unlike = unlike_the_others(names, profiles[party], pooled)
-        found[party] += (one for one in unlike if one.column != target or y.dtype.kind == "f")
+        by_party[party] += (finding for finding in unlike if finding.column != target or y.dtype.kind == "f")
     for party, finding in shifted_codes(names, profiles, sites):
-        found[party].append(finding)
-    lines = [line for party, findings in found.items() for line in warning_lines(party, findings)]
-    return [*lines, *warned_columns(names, (one for of in found.values() for one in of), sites)]
+        by_party[party].append(finding)
+
+    lines = [line for party, findings in by_party.items() for line in warning_lines(party, findings)]
+    all_findings = (finding for findings in by_party.values() for finding in findings)
+    return [*lines, *warned_columns(names, all_findings, sites)]

@@ -47,23 +47,25 @@ class Sites:
         Raises:
             DataError: If an item is too long, or the sites' sums cannot be decoded.
         """
-        own = Counter(items)
+        local_counts = Counter(items)
         if not self.several:
-            return own
+            return local_counts
+
         by_width: dict[int, dict[bytes, int]] = {width: {} for width in _WIDTHS}
-        for item, count in own.items():
+        for item, count in local_counts.items():
             encoded = json.dumps(item).encode()
             if len(encoded) > _WIDTHS[-1]:
                 raise DataError(f"a category is longer than {_WIDTHS[-1]:,} bytes: see data.exclude")
             width = next(width for width in _WIDTHS if len(encoded) <= width)
             by_width[width][encoded.ljust(width)] = count
+
         totals = self.sum(np.array([len(padded) for padded in by_width.values()], np.int64))
-        found = Counter[Item]()
+        all_counts = Counter[Item]()
         for (width, padded), total in zip(by_width.items(), totals, strict=True):
             if total:
                 decoded = _union_of_width(padded, width, int(total), self.sum)
-                found.update({tuple(json.loads(item)): count for item, count in decoded.items()})
-        return found
+                all_counts.update({tuple(json.loads(item)): count for item, count in decoded.items()})
+        return all_counts
 
 
 ONE_SITE: Final = Sites(lambda values: values, several=False)
@@ -75,12 +77,12 @@ def _union_of_width(
 ) -> dict[bytes, int]:
     """Return the union of items of one length, of which all sites together have at most ``most``."""
     for salt in range(_ATTEMPTS):
-        table = _BloomTable(
-            np.zeros((_HASHES * (most // 2 + 8 << salt // 2), 2 + width // 4), np.int64), salt
-        )
-        table.add(own, 1)
-        if (found := _BloomTable(np.array(sum_up(table.cells), np.int64), salt).decode()) is not None:
-            return found
+        cells_per_hash = (most // 2 + 8) << (salt // 2)  # The table doubles after every second attempt.
+        table = _BloomTable(np.zeros((_HASHES * cells_per_hash, 2 + width // 4), np.int64), salt)
+        table.add(own, sign=1)
+        decoded = _BloomTable(np.array(sum_up(table.cells), np.int64), salt).decode()
+        if decoded is not None:
+            return decoded
     raise DataError("the sites' categories cannot be joined: check that all sites run the same release")
 
 
@@ -109,16 +111,17 @@ class _BloomTable:
 
     def decode(self) -> dict[bytes, int] | None:
         """Remove the items of cells that hold only one, until all are empty. Return None if that fails."""
-        found: dict[bytes, int] = {}
+        decoded: dict[bytes, int] = {}
         while self.cells.any():
             filled = self.cells[self.cells[:, 0] > 0]
+            # A cell with only one item is that item's row times its count. The checksum confirms it.
             single = filled[~(filled % filled[:, :1]).any(1)]
             quotients = single // single[:, :1]
             items = [row.tobytes() for row in quotients[:, 2:].astype("<u4")]
             valid = np.flatnonzero(self._hashes(items)[:, 0] == quotients[:, 1])
             peeled = {items[index]: int(single[index, 0]) for index in valid}
-            if not peeled or not peeled.keys().isdisjoint(found):
+            if not peeled or not peeled.keys().isdisjoint(decoded):
                 return None
-            self.add(peeled, -1)
-            found |= peeled
-        return found
+            self.add(peeled, sign=-1)
+            decoded |= peeled
+        return decoded

@@ -39,13 +39,12 @@ def category_normaliser(words: Iterable[str]) -> Callable[[str], str]:
 
 
 def _answer(word: str) -> str:
-    return (
-        "yes"
-        if normalise_name(word) in _YES
-        else "no"
-        if normalise_name(word) in _NO
-        else normalise_name(word)
-    )
+    normalised = normalise_name(word)
+    if normalised in _YES:
+        return "yes"
+    if normalised in _NO:
+        return "no"
+    return normalised
 
 
 def same_category(declared: str, cell: str) -> bool:
@@ -70,7 +69,8 @@ def sorted_categories(words: Sequence[str]) -> tuple[str, ...]:
     Numbers come first by value, then "no" before "yes", then other text alphabetically. Yes/no answers in
     several languages are merged.
     """
-    normalise, spellings = category_normaliser(words), dict[str, list[str]]()
+    normalise = category_normaliser(words)
+    spellings = dict[str, list[str]]()
     for word in words:
         spellings.setdefault(normalise(word), []).append(word)
     answered = normalise is _answer
@@ -82,6 +82,8 @@ def sorted_categories(words: Sequence[str]) -> tuple[str, ...]:
             position = {"no": 0.0, "yes": 1.0}.get(normalise(word), 2.0) if answered else 2.0
             return 1, position, word.casefold()
 
-    return tuple(
-        sorted((several[0] if len(several) == 1 else one for one, several in spellings.items()), key=key)
+    # A category that occurs once keeps its spelling.
+    categories = (
+        written[0] if len(written) == 1 else normalised for normalised, written in spellings.items()
     )
+    return tuple(sorted(categories, key=key))

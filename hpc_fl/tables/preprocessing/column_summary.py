@@ -60,12 +60,12 @@ class ColumnSummary:
             words = tuple(column.words[int(place)] for place in distinct[counts >= least])
         return cls(
             column.name,
-            (column.kind,) if len(present) else (),
-            words,
-            column.kind == "text" or _are_codes(distinct),
-            len(present) < len(column.values),
-            len(words) < len(distinct),
-            column.order,
+            kinds=(column.kind,) if len(present) else (),
+            words=words,
+            codes=column.kind == "text" or _are_codes(distinct),
+            gaps=len(present) < len(column.values),
+            others=len(words) < len(distinct),
+            order=column.order,
             people=len(present if people is None else np.unique(people)),
         )
 
@@ -78,8 +78,11 @@ class ColumnSummary:
         """
         present = column.values[~column.gaps]
         kinds: tuple[Kind, ...] = (column.kind,) if len(present) else ()
-        if task == "regression" or declared:
-            return cls(column.name, kinds if task == "regression" else (), codes=declared, target=True)
+        if task == "regression":
+            return cls(column.name, kinds, codes=declared, target=True)
+        if declared:
+            return cls(column.name, kinds=(), codes=declared, target=True)
+
         distinct = np.unique(present)
         many = len(distinct) > max(_MAX_CODES, len(present) / 5)
         if many or (column.kind == "number" and (distinct % 1).any()):

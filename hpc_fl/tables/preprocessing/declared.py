@@ -65,8 +65,10 @@ def declared_preprocessor(
     declared = {column_key(column.name): column for column in columns}
     if twice := [column.name for column in columns if declared[column_key(column.name)] is not column]:
         raise DataError(f"data.ranges, data.categories: {twice[0]!r} is declared twice; declare it once")
+
     if not features or tuple(features) == ALL:
-        features = sorted(declared.keys() - set(map(column_key, (*targets, *rules.exclude, subject or ""))))
+        not_features = set(map(column_key, (*targets, *rules.exclude, subject or "")))
+        features = sorted(declared.keys() - not_features)
     if ranged := {*map(column_key, rules.categorical)} & {*map(column_key, ranges)}:
         raise DataError(f"data.categorical: {min(ranged)!r} has a range; list its codes in data.categories")
     if missing := [repr(name) for name in features if column_key(name) not in declared]:
@@ -76,6 +78,7 @@ def declared_preprocessor(
             "data.ranges, data.categories: only the target is declared; declare every feature too, or, for "
             "a table of numbers that needs no scaling, give only data.classes"
         )
+
     chosen = tuple(declared[column_key(name)] for name in features)
     values = tuple[str, ...]()
     if rules.positive:
@@ -84,18 +87,22 @@ def declared_preprocessor(
     first, *more = (
         _target_feature(declared.get(column_key(name)), name, task, len(targets)) for name in targets
     )
-    return Preprocessor(chosen, first, task, (), tuple(more), True, rules, values)
+    return Preprocessor(
+        chosen, first, task, more=tuple(more), declared=True, rules=rules, target_values=values
+    )
 
 
 def common_declaration(recipes: Sequence[Preprocessor]) -> list[Preprocessor]:
     """Return the sites' declared preprocessing with common class names, if their positive values differ."""
-    if len({one.target.words for one in recipes}) < 2 or not any(one.has_positive for one in recipes):
+    if len({recipe.target.words for recipe in recipes}) < 2 or not any(
+        recipe.has_positive for recipe in recipes
+    ):
         return list(recipes)
 
     def renamed(recipe: Preprocessor) -> Preprocessor:
-        if not recipe.has_positive and not all(are_outcomes(one.words) for one in recipe.targets):
+        if not recipe.has_positive and not all(are_outcomes(target.words) for target in recipe.targets):
             return recipe
-        first, *more = (replace(one, words=GENERIC_OUTCOMES) for one in recipe.targets)
+        first, *more = (replace(target, words=GENERIC_OUTCOMES) for target in recipe.targets)
         return replace(recipe, target=first, more=tuple(more))
 
     return [*map(renamed, recipes)]
@@ -116,13 +123,15 @@ def read_declared(
     """
     described = (*recipe.features, *recipe.more, recipe.target)
     rules = recipe.rules
-    names = [one.name for one in described]
+    names = [feature.name for feature in described]
     decimal = decimal or "."
     as_text = dict.fromkeys(names, KnownType("text"))
     table = open_table(
         path, names[-1], names[:-1], decimal, as_text, blank_rows=True, options=rules.options(subject)
     )
     rules.require_columns(rules.columns_among(table.names), table.names)
+
+    # Further targets were read as features, and follow the real ones.
     *columns, target = (*table.features, table.target)
     features = [_parse_column(path, *pair, decimal) for pair in zip(recipe.features, columns, strict=False)]
     targets = [target, *columns[len(features) :]]
@@ -133,14 +142,16 @@ def read_declared(
     labelled = np.flatnonzero(~np.any([column.gaps for column in targets], 0))
     if not len(labelled):
         raise DataError(f"{path} has no row with a value of {recipe.target.name!r}")
-    if without := len(target.values) - len(labelled):
-        _log.warning("%s: %d rows without a target are not used", path, without)
+
+    if unlabelled_rows := len(target.values) - len(labelled):
+        _log.warning("%s: %d rows without a target are not used", path, unlabelled_rows)
     for remark in table.remarks:
         if remark.startswith("warning: "):
             _log.warning("%s: %s", path, remark.removeprefix("warning: "))
     used = {"", *map(column_key, (*names, *rules.exclude, subject or ""))}
     if unused := [name for name in table.names if column_key(name) not in used]:
         _log.info("%s: columns %s are not declared as features, and are not used", path, few(unused))
+
     x = recipe.x(RawTable(tuple(features), target), labelled)
     try:
         y = recipe.y(*(column.rows(labelled) for column in targets))
@@ -152,8 +163,8 @@ def read_declared(
 def _check_outcomes(path: Path, recipe: Preprocessor, targets: Sequence[RawColumn]) -> None:
     """Raise DataError unless the targets' values are declared, or else include every positive value."""
     if not recipe.target_values:
-        found = {value for target in targets for value in recipe.rules.positives_in(target)}
-        if absent := [repr(value) for value in recipe.rules.positive if value not in found]:
+        occurring = {value for target in targets for value in recipe.rules.positives_in(target)}
+        if absent := [repr(value) for value in recipe.rules.positive if value not in occurring]:
             raise DataError(
                 f"data.positive: {path} has no {few(absent)} in {recipe.target.name!r}; correct it, or list "
                 "all values of the target in data.categories"
@@ -169,8 +180,10 @@ def _check_outcomes(path: Path, recipe: Preprocessor, targets: Sequence[RawColum
 
 def _target_values(targets: Sequence[Feature | None], rules: ColumnRules) -> tuple[str, ...]:
     """Return the targets' declared categories, if any. Raise DataError if a positive value is not one."""
-    values = tuple(dict.fromkeys(word for one in targets if one is not None for word in one.words))
-    absent = [repr(value) for value in rules.positive if not any(same_category(value, one) for one in values)]
+    values = tuple(dict.fromkeys(word for target in targets if target is not None for word in target.words))
+    absent = [
+        repr(value) for value in rules.positive if not any(same_category(value, word) for word in values)
+    ]
     if values and absent:
         raise DataError(
             f"data.positive: {few(absent)} is not among the target's data.categories ({few(values)}); "
@@ -180,13 +193,15 @@ def _target_values(targets: Sequence[Feature | None], rules: ColumnRules) -> tup
 
 
 def _scaled_feature(name: str, low: float | date, high: float | date) -> Feature:
-    start, end = (float((one - _EPOCH).days if isinstance(one, date) else one) for one in (low, high))
+    start, end = (float((bound - _EPOCH).days if isinstance(bound, date) else bound) for bound in (low, high))
     if isinstance(low, date) != isinstance(high, date) or not start < end:
         raise DataError(
             f"data.ranges.{name}: got [{low}, {high}], expected two numbers or two dates, the lower one first"
         )
     kind: Final = "date" if isinstance(low, date) else "number"
-    return Feature(name, kind, (start + end) / 2, (end - start) / 2, gaps=True, bounds=(start, end))
+    return Feature(
+        name, kind, mean=(start + end) / 2, deviation=(end - start) / 2, gaps=True, bounds=(start, end)
+    )
 
 
 def _categorical_feature(name: str, words: Sequence[str]) -> Feature:

@@ -52,28 +52,35 @@ def agree_on_rules(
     items: list[Item] = []
     for table in tables:
         items += [("column", key) for key in rules.columns_among(column_names(table))]
-        items += [("declared", json.dumps(rules.outcomes))] * bool(rules.positive)
-    for column in (column for table in tables if rules.positive for column in table.targets):
-        items += [("positive", value) for value in rules.positives_in(column)]
-        items += [("negative", "")] * bool((rules.outcome(column).values == 0).any())
-    found = joint.sites.union(items)
-    declared = {str(text): count for (what, text), count in found.items() if what == "declared"}
+        if rules.positive:
+            items.append(("declared", json.dumps(rules.outcomes)))
+    if rules.positive:
+        for column in (column for table in tables for column in table.targets):
+            items += [("positive", value) for value in rules.positives_in(column)]
+            if (rules.outcome(column).values == 0).any():
+                items.append(("negative", ""))
+    all_items = joint.sites.union(items)
+
+    declared = {str(text): count for (what, text), count in all_items.items() if what == "declared"}
     everywhere = sum(declared.values()) == joint.tables
     target = joint.common[0]
-    unmatched = tuple(value for value in rules.positive if tables and ("positive", value) not in found)
+    unmatched = tuple(value for value in rules.positive if tables and ("positive", value) not in all_items)
     if tables:
-        columns = {str(key) for what, key in found if what == "column"}
+        columns = {str(key) for what, key in all_items if what == "column"}
         rules.require_columns(columns, column_names(tables[0]))
     if unmatched and (complete or unmatched == rules.positive):
-        values = few([*dict.fromkeys(word for one in tables for word in one.target.as_text().words)])
+        values = few([*dict.fromkeys(word for table in tables for word in table.target.as_text().words)])
         raise DataError(
             f"data.positive: no table has {few([*map(repr, unmatched)])} in {target!r}, whose values here "
             f"are {values}; correct or remove it"
         )
-    if everywhere and ("negative", "") not in found:
+    if everywhere and ("negative", "") not in all_items:
         raise DataError(f"data.positive: every value of {target!r} is positive; leave out the negative ones")
+
     alike = not declared or (everywhere and len(declared) == 1)
-    names = () if not declared else tuple(json.loads(next(iter(declared)))) if alike else GENERIC_OUTCOMES
+    names: tuple[str, ...] = ()
+    if declared:
+        names = tuple(json.loads(next(iter(declared)))) if alike else GENERIC_OUTCOMES
     return Outcomes(names, alike, everywhere, unmatched)
 
 
@@ -96,37 +103,49 @@ def fit(
     Raises:
         DataError: If a target is unusable, or no usable feature remains.
     """
-    targets = [one for one in summaries if one.target]
+    targets = [summary for summary in summaries if summary.target]
     dropped: dict[str, list[str]] = {}
     for name, parties in joint.lacking.items():
         dropped.setdefault(f"not in {few(parties)}", []).append(name)
     kept = []
-    for one in summaries[len(targets) :]:
-        if reason := _unusable(one, joint):
-            dropped.setdefault(reason, []).append(one.name)
+    for summary in summaries[len(targets) :]:
+        if reason := _unusable(summary, joint):
+            dropped.setdefault(reason, []).append(summary.name)
         else:
-            kept.append(one)
-    described = [*map(_feature, kept), *(_target(one, task, outcomes, len(targets)) for one in targets)]
+            kept.append(summary)
+
+    described = [
+        *map(_feature, kept),
+        *(_target(summary, task, outcomes, len(targets)) for summary in targets),
+    ]
     profiles = [table.profile(described[: len(kept)], targets=task == "regression") for table in tables]
     moments = Moments.pooled(profiles, len(described), joint.sites.sum)
+    counts = moments.count.tolist()
+    means = moments.mean.tolist()
+    deviations = moments.deviation.tolist()
     fitted = [
-        one if one.kind == "text" else replace(one, count=int(count), mean=mean, deviation=deviation or 1.0)
-        for one, count, mean, deviation in zip(
-            described, *(of.tolist() for of in vars(moments).values()), strict=True
-        )
+        feature
+        if feature.kind == "text"
+        else replace(feature, count=int(count), mean=mean, deviation=deviation or 1.0)
+        for feature, count, mean, deviation in zip(described, counts, means, deviations, strict=True)
     ]
+
     used = []
-    for feature, one, deviation in zip(fitted, kept, moments.deviation, strict=False):
-        if one.gaps or (len(feature.words) + one.others > 1 if feature.words else deviation > 0):
+    for feature, summary, deviation in zip(fitted, kept, moments.deviation, strict=False):
+        varies = (len(feature.words) + summary.others > 1) if feature.words else (deviation > 0)
+        if summary.gaps or varies:
             used.append(feature)
         else:
-            dropped.setdefault("the same in every row", []).append(one.name)
+            dropped.setdefault("the same in every row", []).append(summary.name)
+
     remarks = [f"{_quoted(names)}: {why}, and left out" for why, names in dropped.items()]
     if not used:
         why = "; ".join(remarks) or "identifiers and row counters are not features"
         raise DataError(f"no column is left to learn from ({why})")
     target, *more = fitted[len(kept) :]
-    remarks += [f"classes of {one.name!r}: {few(one.words, 20)}" for one in (target, *more) if one.words]
+    remarks += [
+        f"classes of {column.name!r}: {few(column.words, 20)}" for column in (target, *more) if column.words
+    ]
     return Preprocessor(tuple(used), target, task, tuple(remarks), tuple(more))
 
 
@@ -155,7 +174,7 @@ def _target(column: ColumnSummary, task: Task, outcomes: Outcomes, targets: int)
     words = sorted_categories(column.words)
     if task == "regression":
         if column.kinds != ("number",):
-            several = "; of several targets all are numbers, or all yes and no" * (targets > 1)
+            several = "; of several targets all are numbers, or all yes and no" if targets > 1 else ""
             raise DataError(f"target {name!r} holds no numbers, and data.task is regression{several}")
         return Feature(name, "number")
     if outcomes.everywhere:

@@ -55,26 +55,32 @@ class JointColumns:
             DataError: If no site has a table, or the sites have different numbers of targets.
         """
         names = {
-            party: [[one.name for one in of if one.target is which] for which in (True, False)]
-            for party, of in own.items()
+            party: [
+                [summary.name for summary in summaries if summary.target],
+                [summary.name for summary in summaries if not summary.target],
+            ]
+            for party, summaries in own.items()
         }
         sites = [*tell({"tables": names, "least": least})]
-        tables = [(party, *of) for site in sites for party, of in site["tables"].items()]
+        # Each table is (party, names of the targets, names of the features).
+        tables = [(party, *columns) for site in sites for party, columns in site["tables"].items()]
         if not tables:
             raise DataError("no site has a table to learn from")
         if len({len(targets) for _, targets, _ in tables}) > 1:
             raise DataError(
                 "data.target: the sites name different numbers of targets; name the same everywhere"
             )
+
         features = [{column_key(name): name for name in names} for _, _, names in tables]
         common: dict[int | str, str] = dict(enumerate(tables[0][1]))
         lacking: dict[str, tuple[str, ...]] = {}
         for key in dict.fromkeys(key for names in features for key in names):
             name = next(names[key] for names in features if key in names)
-            if without := tuple(
-                table[0] for table, of in zip(tables, features, strict=True) if key not in of
-            ):
-                lacking[name] = without
+            parties_without = tuple(
+                table[0] for table, by_key in zip(tables, features, strict=True) if key not in by_key
+            )
+            if parties_without:
+                lacking[name] = parties_without
             else:
                 common[key] = name
         largest = max(site["least"] for site in sites)
@@ -83,8 +89,11 @@ class JointColumns:
     def _aligned(self, own: Described) -> list[list[ColumnSummary]]:
         """Return each table's summaries of the common columns, in their order."""
         tables = [
-            {index if one.target else column_key(one.name): one for index, one in enumerate(of)}
-            for of in own.values()
+            {
+                index if summary.target else column_key(summary.name): summary
+                for index, summary in enumerate(summaries)
+            }
+            for summaries in own.values()
         ]
         return [[table[key] for key in self.common] for table in tables]
 
@@ -94,12 +103,13 @@ class JointColumns:
         for table in self._aligned(own):
             counts += [
                 [
-                    *(kind in one.kinds for kind in _KINDS),
-                    *(order == one.order for order in _ORDERS),
-                    *(not one.codes, one.gaps, one.others, min(one.people, self.least)),
+                    *(kind in summary.kinds for kind in _KINDS),
+                    *(order == summary.order for order in _ORDERS),
+                    *(not summary.codes, summary.gaps, summary.others, min(summary.people, self.least)),
                 ]
-                for one in table
+                for summary in table
             ]
+
         merged = []
         for (key, name), row in zip(self.common.items(), self.sites.sum(counts).tolist(), strict=True):
             *flags, measured, gaps, others, people = row
@@ -108,22 +118,30 @@ class JointColumns:
             order = next((order for order, count in by_order if count == self.tables), _ORDERS[-1])
             merged.append(
                 ColumnSummary(
-                    name, kinds, (), not measured, gaps > 0, others > 0, order, isinstance(key, int), people
+                    name,
+                    kinds,
+                    codes=not measured,
+                    gaps=gaps > 0,
+                    others=others > 0,
+                    order=order,
+                    target=isinstance(key, int),
+                    people=people,
                 )
             )
         return merged
 
     def with_categories(self, types: Sequence[ColumnSummary], own: Described) -> list[ColumnSummary]:
         """Add the categories and classes that any table shares, in their commonest spelling (collective)."""
-        first: dict[tuple[int, str], str] = {}
-        found = self.sites.union(
-            (index, first.setdefault((index, normalise_name(word)), word))
+        first_spelling: dict[tuple[int, str], str] = {}
+        word_counts = self.sites.union(
+            (index, first_spelling.setdefault((index, normalise_name(word)), word))
             for table in self._aligned(own)
-            for index, one in enumerate(table)
-            for word in one.words
+            for index, summary in enumerate(table)
+            for word in summary.words
         )
+
         spellings: dict[int, dict[str, Counter[str]]] = {}
-        for (index, word), count in sorted(found.items()):
+        for (index, word), count in sorted(word_counts.items()):
             of_column = spellings.setdefault(int(index), {})
             of_column.setdefault(normalise_name(str(word)), Counter())[str(word)] = count
         merged = list(types)

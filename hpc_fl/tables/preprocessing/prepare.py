@@ -124,10 +124,10 @@ class RawSiteTables:
 
     def training_people(self) -> int:
         """Return the number of distinct people in the training rows of all tables."""
-        rows = {party: sides[0] for party, sides in self.sides.items()}
+        training_rows = {party: sides[0] for party, sides in self.sides.items()}
         return count_distinct(
-            (len(one), self.people[party][one] if party in self.people else None)
-            for party, one in rows.items()
+            (len(rows), self.people[party][rows] if party in self.people else None)
+            for party, rows in training_rows.items()
         )
 
     def require_shareable_classes(self) -> None:
@@ -155,13 +155,14 @@ class RawSiteTables:
         """Return the column summaries that this site contributes for each party's table, targets first."""
 
         def summaries(party: str, table: RawTable) -> Iterable[ColumnSummary]:
-            rows, people = self.sides[party][0], self.people.get(party)
-            for one in table.targets:
-                yield ColumnSummary.of_target(one, self.task, declared=bool(self.rules.positive))
+            rows = self.sides[party][0]
+            people = self.people.get(party)
+            for target in table.targets:
+                yield ColumnSummary.of_target(target, self.task, declared=bool(self.rules.positive))
             people = None if people is None else people[rows]
-            for one in table.features:
-                summary = ColumnSummary.of(one.rows(rows), self.least, people)
-                require_one_hot_fits(one.name, len(summary.words), len(one.values))
+            for column in table.features:
+                summary = ColumnSummary.of(column.rows(rows), self.least, people)
+                require_one_hot_fits(column.name, len(summary.words), len(column.values))
                 yield summary
 
         return {party: [*summaries(party, table)] for party, table in self.tables.items()}
@@ -188,11 +189,12 @@ class RawSiteTables:
         With ``centred``, the sum is of squared differences from the mean in ``recipe``. Text columns get
         zeros.
         """
-        means = np.array([one.mean for one in (*recipe.features, *recipe.targets)])
+        means = np.array([feature.mean for feature in (*recipe.features, *recipe.targets)])
         sums = np.zeros((len(means), 2))
         for table in self.training_tables().values():
-            own = table.profile(recipe.features, targets=recipe.task == "regression")
-            sums += np.stack([own.count, own.squares_about(means) if centred else own.count * own.mean], 1)
+            profile = table.profile(recipe.features, targets=recipe.task == "regression")
+            totals = profile.squares_about(means) if centred else profile.count * profile.mean
+            sums += np.stack([profile.count, totals], 1)
         return sums
 
     def prepared(self, recipe: Preprocessor) -> LocalData:
@@ -204,7 +206,7 @@ class RawSiteTables:
         def source(table: RawTable, rows: Any, people: Int64Array | None) -> Source | None:
             if not len(rows):
                 return None
-            y = recipe.y(*(one.rows(rows) for one in table.targets))
+            y = recipe.y(*(target.rows(rows) for target in table.targets))
             return ArraySource(recipe.x(table, rows), y, people=None if people is None else people[rows])
 
         parties = {}
@@ -213,11 +215,12 @@ class RawSiteTables:
             if train is None:
                 raise DataError(f"{party} has no row with a value of {recipe.target.name!r}")
             parties[party] = LocalParty(train, held, recipe.columns)
+
         shared = [
             source(table, np.flatnonzero(~table.unlabelled & (people is None or people != UNKNOWN)), people)
             for table, people in zip_longest(self.shared, self.shared_people)
         ]
-        test = ConcatSource([one for one in shared if one is not None]) if shared else None
+        test = ConcatSource([samples for samples in shared if samples is not None]) if shared else None
         return LocalData(self.name, parties, recipe.classes, test, provenance=_FITTED)
 
     def _checked_samples(self, recipe: Preprocessor) -> tuple[LocalData, dict[str, list[Finding]]]:
@@ -268,22 +271,28 @@ def fit_preprocessing(
     if joint.sites.several:
         tables.require_shareable_classes()
     outcomes = agree_on_rules(tables.rules, [*tables.tables.values()], joint, complete=complete)
+
+    # Where the sites have read a column with different types, all of them convert it to one type.
     summaries = joint.types(described)
-    if measured := [one.name for one in summaries if one.mixes_measurements and not one.target]:
+    measured = [summary.name for summary in summaries if summary.mixes_measurements and not summary.target]
+    if measured:
         tables = tables.with_numbers(measured)
         described = tables.describe()
         summaries = joint.types(described)
-    if text_columns := [normalise_name(one.name) for one in summaries if one.as_words]:
+    if text_columns := [normalise_name(summary.name) for summary in summaries if summary.as_words]:
         tables = tables.with_words(text_columns)
         described = tables.describe()
         summaries = joint.types(described)
     summaries = joint.with_categories(summaries, described)
+
     training = tables.training_tables()
     rows = max((len(table.target.values) for table in (*tables.tables.values(), *tables.shared)), default=0)
-    for one in summaries:
-        require_one_hot_fits(one.name, len(one.words) * (not one.target), rows)
+    for summary in summaries:
+        categories = 0 if summary.target else len(summary.words)
+        require_one_hot_fits(summary.name, categories, rows)
     recipe = fit(summaries, joint, [*training.values()], tables.task, outcomes).for_site(tables.rules)
     tables = replace(tables, shared=[*map(recipe.as_fitted, tables.shared)])
+
     data, findings = tables._checked_samples(recipe)
     for party, finding in compare_tables(training, described, recipe, joint.sites, targets=outcomes.alike):
         findings[party].append(finding)
@@ -291,7 +300,8 @@ def fit_preprocessing(
         absent = f"has no {few(outcomes.unmatched)}"
         advice = "each value of data.positive must occur at some site"
         findings[next(iter(findings))].append(Finding(recipe.target.name, absent, advice))
-    names = [*dict.fromkeys([*(one.name for one in summaries), *recipe.columns])]
-    warned = warned_columns(names, (one for of in findings.values() for one in of), joint.sites)
+    names = [*dict.fromkeys([*(summary.name for summary in summaries), *recipe.columns])]
+    all_findings = (finding for party_findings in findings.values() for finding in party_findings)
+    warned = warned_columns(names, all_findings, joint.sites)
     recipe = replace(recipe, remarks=(*recipe.remarks, *warned))
     return tables._with_notes(data, findings, recipe), recipe

@@ -106,8 +106,8 @@ class Feature:
         normalise = category_normaliser(self.words)
         known = {normalise(word): index for index, word in enumerate(self.words)}
         indices = np.array([*(known.get(normalise(word), -1) for word in raw.words), -1])
-        found: Array = indices[raw.values.astype(np.int64)]
-        return found
+        cell_codes: Array = indices[raw.values.astype(np.int64)]
+        return cell_codes
 
 
 @dataclass(frozen=True)
@@ -164,24 +164,27 @@ class Preprocessor:
         Raises:
             DataError: If the site declares a positive outcome, and the classes are not negative and positive.
         """
-        own = replace(self, rules=rules)
+        with_rules = replace(self, rules=rules)
         words = self.target.words
         declared = len(words) == 2 and (words[0] == f"not {words[1]}" or words == GENERIC_OUTCOMES)
-        if own.has_positive and not (declared or are_outcomes(words)):
+        if with_rules.has_positive and not (declared or are_outcomes(words)):
             raise DataError(
                 f"data.positive: got {few(rules.positive)}, but the run began with the classes {few(words)} "
                 f"of {self.target.name!r}; remove it, or start a new run"
             )
-        return own
+        return with_rules
 
     def as_fitted(self, table: RawTable) -> RawTable:
         """Return a table whose columns are categories or numbers as those of the fitted tables were."""
-        as_text = {column_key(one.name) for one in self.features if one.kind == "text"}
-        others = [
-            one.name for one in table.features if one.kind != "text" and column_key(one.name) in as_text
+        as_text = {column_key(feature.name) for feature in self.features if feature.kind == "text"}
+        misread = [
+            column.name
+            for column in table.features
+            if column.kind != "text" and column_key(column.name) in as_text
         ]
-        table = table.again(others) if others and table.again else table
-        numbers = [one.name for one in self.features if one.kind != "text"]
+        if misread and table.again:
+            table = table.again(misread)
+        numbers = [feature.name for feature in self.features if feature.kind != "text"]
         return table.with_numbers(numbers if self.keeps_bands else [*numbers, *table.target_names])
 
     def x(self, table: RawTable, rows: Int64Array | None = None) -> Array:
@@ -205,10 +208,10 @@ class Preprocessor:
 
     def _columns_of(self, table: RawTable) -> list[RawColumn]:
         by_key = {column_key(column.name): column for column in table.features}
-        if missing := [one.name for one in self.features if column_key(one.name) not in by_key]:
+        if missing := [feature.name for feature in self.features if column_key(feature.name) not in by_key]:
             names = few([column.name for column in by_key.values()])
             raise DataError(f"no column {missing[0]!r}, or it is empty; there are {names}")
-        return [by_key[column_key(one.name)] for one in self.features]
+        return [by_key[column_key(feature.name)] for feature in self.features]
 
     def strange(self, table: RawTable) -> Iterator[str]:
         """Yield warnings about a new table: empty columns, unknown categories and outlying medians."""
@@ -240,10 +243,10 @@ class Preprocessor:
         Raises:
             DataError: If a value is not one of the classes.
         """
-        found = [
+        encoded = [
             self._encode_target(target, column) for target, column in zip(self.targets, raw, strict=True)
         ]
-        return np.stack(found, 1) if self.more else found[0]
+        return np.stack(encoded, 1) if self.more else encoded[0]
 
     def _encode_target(self, target: Feature, raw: RawColumn) -> Array:
         if self.task == "regression":
@@ -258,7 +261,8 @@ class Preprocessor:
 
     def dumps(self) -> str:
         """Serialise the preprocessing as JSON."""
-        features, more = ([*map(vars, of)] for of in (self.features, self.more))
+        features = [vars(feature) for feature in self.features]
+        more = [vars(target) for target in self.more]
         tree = {"features": features, "target": vars(self.target), "task": self.task, "remarks": self.remarks}
         rest = {"more": more, "declared": self.declared, "rules": self.rules.as_options()}
         return json.dumps({**tree, **rest, "keeps_bands": self.keeps_bands}, indent=2)

@@ -45,7 +45,7 @@ class Profile:
     def of(cls, columns: Sequence[NDArray[Any] | None], rows: NDArray[np.int64]) -> Self:
         """Profile the ``rows`` of columns with NaN for missing values. None stands for a column of text."""
         statistics = np.zeros((7, len(columns)))
-        statistics[3:5] = np.nan
+        statistics[3:5] = np.nan  # The rows of ``low`` and ``high``.
         numeric = [
             (index, values) for index, values in enumerate(columns) if values is not None and len(rows)
         ]
@@ -71,11 +71,12 @@ class Moments:
     @classmethod
     def pooled(cls, profiles: Sequence[Profile], columns: int, sum_up: SumOverSites) -> Self:
         """Pool this site's ``profiles`` with those of the other sites, by two sums over them (collective)."""
-        own = sum((np.stack([one.count, one.count * one.mean]) for one in profiles), np.zeros((2, columns)))
-        count, total = sum_up(own)
+        table_sums = (np.stack([profile.count, profile.count * profile.mean]) for profile in profiles)
+        site_sums = sum(table_sums, np.zeros((2, columns)))
+        count, total = sum_up(site_sums)
         count = np.maximum(np.rint(count), 1)
         mean = total / count
-        squares = sum_up(sum((one.squares_about(mean) for one in profiles), np.zeros(columns)))
+        squares = sum_up(sum((profile.squares_about(mean) for profile in profiles), np.zeros(columns)))
         deviation = np.sqrt(squares / count)
         return cls(count, mean, np.where(deviation <= _CONSTANT * np.abs(mean), 0.0, deviation))
 

@@ -24,7 +24,7 @@ from hpc_fl.tables.readers.raw import RawColumn, RawTable
 
 def column_names(table: RawTable) -> tuple[str, ...]:
     """Return the names of all columns of a table's file, or else of those that the table holds."""
-    return table.names or tuple(one.name for one in (*table.features, *table.targets))
+    return table.names or tuple(column.name for column in (*table.features, *table.targets))
 
 
 @dataclass(frozen=True)
@@ -40,10 +40,10 @@ class TrainingTable:
 
     def columns(self, features: Sequence[Feature]) -> list[RawColumn]:
         """Return the columns of ``features`` and then the targets, with all their rows."""
-        return [*(self._by_key[column_key(one.name)] for one in features), *self.table.targets]
+        return [*(self._by_key[column_key(feature.name)] for feature in features), *self.table.targets]
 
     def _numbers(self, features: Sequence[Feature]) -> list[Floats | None]:
-        return [None if one.kind == "text" else one.values for one in self.columns(features)]
+        return [None if column.kind == "text" else column.values for column in self.columns(features)]
 
     def profile(self, features: Sequence[Feature], *, targets: bool) -> Profile:
         """Profile ``features`` and then the targets. Without ``targets``, these count as text."""
@@ -55,12 +55,13 @@ class TrainingTable:
     def findings(self, recipe: Preprocessor, x: Array, y: Array) -> Iterator[Finding]:
         """Check the table without communication, given the samples that ``recipe`` makes of its rows."""
         described = (*recipe.features, *recipe.targets)
-        names = [one.name for one in described]
+        names = [feature.name for feature in described]
         profile = self.profile(recipe.features, targets=True)
         yield from missing_codes(names, self._numbers(recipe.features), profile)
         yield from unlike_the_others(names, profile, _moments(described))
+
         columns = zip(recipe.features, self.columns(recipe.features), strict=False)
-        gaps = [(one.name, column.gaps[self.rows]) for one, column in columns if one.gaps]
+        gaps = [(feature.name, column.gaps[self.rows]) for feature, column in columns if feature.gaps]
         for target, values in zip(recipe.targets, y.reshape(len(x), -1).T, strict=True):
             yield from telling_gaps(gaps, target.name, values)
             yield from leaking_inputs(recipe.columns, x, target.name, values)
@@ -80,7 +81,8 @@ def _moments(described: Sequence[Feature]) -> Moments:
     """Return the pooled moments that a preprocessing holds. Text has a count of 0."""
     # A column that is constant but for its missing values is stored with a divisor of 1.
     rows = [
-        (one.count, one.mean, 0 if one.gaps and one.deviation == 1 else one.deviation) for one in described
+        (feature.count, feature.mean, 0 if feature.gaps and feature.deviation == 1 else feature.deviation)
+        for feature in described
     ]
     return Moments(*np.array(rows, np.float64).T)
 
@@ -107,28 +109,32 @@ def compare_tables(
     """
     columns = (*recipe.features, *recipe.targets)
     profiles = {party: table.profile(recipe.features, targets=targets) for party, table in tables.items()}
-    found = [*shifted_codes([one.name for one in columns], profiles, sites)]
-    texts = [index for index, one in enumerate(columns) if one.words]
+    findings = [*shifted_codes([column.name for column in columns], profiles, sites)]
+
+    texts = [index for index, column in enumerate(columns) if column.words]
     starts = [0, *accumulate(len(columns[index].words) for index in texts)]
-    own = {party: _category_rows(tables[party], described[party], recipe, texts) for party in tables}
+    counts_by_party = {
+        party: _category_rows(tables[party], described[party], recipe, texts) for party in tables
+    }
     totals = np.zeros((2, starts[-1]), np.int64)
-    for counts in own.values():
+    for counts in counts_by_party.values():
         totals += [counts.clip(0), counts > 0]
     rows, sharing = sites.sum(totals)
-    for party, counts in own.items():
+
+    for party, counts in counts_by_party.items():
         for index, start, stop in zip(texts, starts, starts[1:], strict=False):
             part = slice(start, stop)
-            one = columns[index]
-            unlike = unlike_categories(one.name, one.words, counts[part], rows[part], sharing[part])
-            found += ((party, finding) for finding in unlike)
-    return found
+            feature = columns[index]
+            unlike = unlike_categories(feature.name, feature.words, counts[part], rows[part], sharing[part])
+            findings += ((party, finding) for finding in unlike)
+    return findings
 
 
 def _category_rows(
     table: TrainingTable, described: Sequence[ColumnSummary], recipe: Preprocessor, texts: Sequence[int]
 ) -> NDArray[np.int64]:
     """Return ``own`` of :func:`unlike_categories` for the columns ``texts``, concatenated."""
-    shared = {column_key(one.name): one.words for one in described}
+    shared = {column_key(summary.name): summary.words for summary in described}
     encodings = (*recipe.features, *recipe.targets)
     columns = table.columns(recipe.features)
     parts = [np.zeros(0, np.int64)]
@@ -136,6 +142,7 @@ def _category_rows(
         feature = encodings[index]
         column = columns[index]
         words = shared[column_key(column.name)]
+        # An unknown word has the code -1, for which ``named`` has a spare last entry.
         named = np.zeros(len(feature.words) + 1, bool)
         named[feature.codes(RawColumn(column.name, "text", np.arange(float(len(words))), words))] = True
         codes = feature.codes(column)
