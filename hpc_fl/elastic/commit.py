@@ -142,13 +142,17 @@ def choose(
     for rank, summaries in enumerate(held):
         for summary in summaries:
             copies.setdefault(summary["id"], []).append((rank, summary))
-    for found in sorted(copies.values(), key=lambda found: found[0][1]["order"], reverse=True):
-        contents = next((one["contents"] for _, one in found if one["contents"] is not None), None)
-        if contents is None and _is_lacking(held, present, found[0][1]):
+
+    newest_first = sorted(copies.values(), key=lambda found: found[0][1]["order"], reverse=True)
+    for commit_copies in newest_first:
+        _, first_summary = commit_copies[0]
+        # Only a rank that has seen the round committed knows its contents.
+        contents = next((copy["contents"] for _, copy in commit_copies if copy["contents"] is not None), None)
+        if contents is None and _is_lacking(held, present, first_summary):
             continue
-        choice = _assemble(found, contents, whole=whole)
+        choice = _assemble(commit_copies, contents, whole=whole)
         if choice is not None or contents is not None:
-            return choice, found[0][1]["order"][-1]
+            return choice, first_summary["order"][-1]
     return None, None
 
 
@@ -159,8 +163,8 @@ def _is_lacking(
     session = commit["id"].rpartition("-")[0]
     members = {rank for rank, name in enumerate(present) if name in commit["workers"]}
     for rank, summaries in enumerate(held):
-        ids = [one["id"] for one in summaries]
-        took_part = rank in members or any(one.startswith(f"{session}-") for one in ids)
+        ids = [summary["id"] for summary in summaries]
+        took_part = rank in members or any(id_.startswith(f"{session}-") for id_ in ids)
         if took_part and commit["id"] not in ids:
             return True
     return False
@@ -172,20 +176,30 @@ def _assemble(
     """Find a source for each part of one commit. Return None if a needed part is missing."""
     first = copies[0][1]
     workers = first["workers"]
-    offers = [(rank, *part) for rank, one in copies for part in one["parts"]]
-    sources = {of: rank for rank, of, _, _ in sorted(offers, key=lambda offer: (offer[-1], -offer[0]))}
-    originals = {of for _, of, _, original in offers if original}
+
+    # An offer is (the rank that holds a part, the rank that made it, its content, whether it is original).
+    offers = [(rank, *part) for rank, summary in copies for part in summary["parts"]]
+    # The last offer of a part wins: an original before a replica, and then the lowest rank.
+    best_last = sorted(offers, key=lambda offer: (offer[-1], -offer[0]))
+    sources = {owner: rank for rank, owner, _, _ in best_last}
+    originals = {owner for _, owner, _, original in offers if original}
+
     if contents is None:
-        known = {of: content for _, of, content, _ in offers}
+        known = {owner: content for _, owner, content, _ in offers}
         if whole and len(known) < len(workers):
             return None
-        contents = [known.get(of, Content.NOTHING) for of in range(len(workers))]
+        contents = [known.get(owner, Content.NOTHING) for owner in range(len(workers))]
     if whole and any(
-        content & Content.REPLICATED and of not in sources for of, content in enumerate(contents)
+        content & Content.REPLICATED and owner not in sources for owner, content in enumerate(contents)
     ):
         return None
-    lost = [of for of, content in enumerate(contents) if content & Content.DROPPABLE and of not in originals]
-    dropped = [workers[of] for of in lost] if whole else []
+
+    lost = [
+        owner
+        for owner, content in enumerate(contents)
+        if content & Content.DROPPABLE and owner not in originals
+    ]
+    dropped = [workers[owner] for owner in lost] if whole else []
     holders = [rank for rank, _ in copies]
     return Choice(first["id"], first["order"][-1], workers, contents, holders, sources, dropped)
 
@@ -207,6 +221,7 @@ def buddies(hosts: Sequence[str], replicas: int) -> list[list[int]]:
             # The three criteria are the digits of one number in base ``size``.
             cost = (has_copy * size + load) * size + (np.arange(size) - rank) % size
             cost[holders] = np.iinfo(np.int64).max
-            chosen[rank].append(buddy := int(cost.argmin()))
+            buddy = int(cost.argmin())
+            chosen[rank].append(buddy)
             load[buddy] += 1
     return chosen

@@ -87,9 +87,8 @@ class Failures:
         """Note the exception that has ended a generation here. Call this before leaving the generation."""
         is_fault = any(isinstance(cause, DeadRanksError) for cause in _causes(error))
         # Whatever fails while the group falls apart will fail again, if it is a fault of its own.
-        is_fault = is_fault or (
-            self.membership.broken and not isinstance(error, ConfigError | CheckpointError)
-        )
+        if not is_fault:
+            is_fault = self.membership.broken and not isinstance(error, ConfigError | CheckpointError)
         if self._error is None and not is_fault:
             self._error = error
         self._generation = generation
@@ -100,7 +99,8 @@ class Failures:
         if before is None or before.number + 1 != now.number or gone:
             self._error = None
         self.just_lost = gone
-        self._losses += gone > 0
+        if gone > 0:
+            self._losses += 1
         self.may_lose_all = gone > 0 and (self._losses > 1 or gone >= len(now.workers))
 
     def progressed(self) -> None:
@@ -118,23 +118,26 @@ class Failures:
             SystemExit: If a worker had an error, which has been printed. A single worker raises the error.
         """
         error = self._error
-        mine = self._report(transport)
-        reports = [_Report(*one) for one in allgather_json(declare(transport, FAILURE), mine)]
+        local_report = self._report(transport)
+        reports = [_Report(*values) for values in allgather_json(declare(transport, FAILURE), local_report)]
         self._error = None
+
         failed = [rank for rank, report in enumerate(reports) if report.code]
         if not failed:
             return
         if (full_for := max(report.full_for for report in reports)) >= 0:
             self._wait_for_space(transport, full_for)
             return
-        together = [
-            rank for rank, one in enumerate(reports) if one.generation == reports[failed[0]].generation
-        ]
-        newcomers = [rank for rank in together if not reports[rank].tried]
+
+        failed_generation = reports[failed[0]].generation
+        participants = [rank for rank, report in enumerate(reports) if report.generation == failed_generation]
+        newcomers = [rank for rank in participants if not reports[rank].tried]
         if newcomers and any(report.tried for report in reports):
             names = listed(generation.workers[rank] for rank in newcomers)
-            why = reports[min({*failed} & {*newcomers} or failed)].text or "the run could not start with it"
-            _send_away(transport, newcomers, f"{names} was refused: {why}", error)
+            failed_newcomers = {*failed} & {*newcomers}
+            reason = reports[min(failed_newcomers or failed)].text or "the run could not start with it"
+            _send_away(transport, newcomers, f"{names} was refused: {reason}", error)
+
         if suspects := self._suspects(reports):
             self._recurring |= {reports[rank].kind for rank in suspects}
             self._drop(transport, generation, suspects, error)
@@ -142,12 +145,13 @@ class Failures:
 
     def _suspects(self, reports: list[_Report]) -> list[int]:
         """Return the ranks without which the others should try again, if there are any."""
-        suspects = [rank for rank, one in enumerate(reports) if one.kind and one.tried]
-        recurring = {kind for one in reports for kind in one.recurring}
-        if any(one.kind in recurring or one.code == EXIT_CONFIG for one in reports):
+        suspects = [rank for rank, report in enumerate(reports) if report.kind and report.tried]
+        recurring = {kind for report in reports for kind in report.recurring}
+        if any(report.kind in recurring or report.code == EXIT_CONFIG for report in reports):
             return []
-        veterans = sum(one.tried for one in reports)
-        spares = min(one.spares for one in reports)
+
+        veterans = sum(report.tried for report in reports)
+        spares = min(report.spares for report in reports)
         entering = spares + len(reports) - veterans
         return suspects if self.membership.can_continue(veterans - len(suspects), veterans, entering) else []
 
@@ -166,19 +170,32 @@ class Failures:
     def _report(self, transport: Transport) -> _Report:
         error = self._error
         full_for = -1.0
-        known = sorted(self._recurring), self.membership.spares
+        recurring = sorted(self._recurring)
+        spares = self.membership.spares
         if error is None:
-            return _Report(self._generation, 0, full_for, self.tried, "", "", *known)
+            return _Report(
+                self._generation,
+                code=0,
+                full_for=full_for,
+                tried=self.tried,
+                text="",
+                kind="",
+                recurring=recurring,
+                spares=spares,
+            )
+
         if any(text in str(cause) for cause in _causes(error) for text in NO_SPACE):
             full_for = 0.0 if self._full_since is None else time.monotonic() - self._full_since
             self._full_since = self._full_since or time.monotonic()
         text = str(error).partition("\n")[0] if gate_of(transport) is None else ""
         # An error that hpc_fl raises on purpose, or on another rank's behalf, has no foreign cause.
         is_local = any(
-            isinstance(one, DataError) or not isinstance(one, HpcFlError) for one in _causes(error)
+            isinstance(cause, DataError) or not isinstance(cause, HpcFlError) for cause in _causes(error)
         )
         kind = type(error).__name__ if is_local else ""
-        return _Report(self._generation, exit_code_of(error), full_for, self.tried, text, kind, *known)
+        return _Report(
+            self._generation, exit_code_of(error), full_for, self.tried, text, kind, recurring, spares
+        )
 
     def _wait_for_space(self, transport: Transport, full_for: float) -> None:
         wait = self.membership.rules.wait

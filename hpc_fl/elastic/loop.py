@@ -83,21 +83,24 @@ class Attempt:
     def commit(self, snapshot: Snapshot, droppable: Callable[[str], bool] = lambda _: False) -> Verdict:
         """Make ``snapshot`` the state to recover from (collective); see :meth:`Replicas.commit`."""
         membership = self.membership
-        last = max((one.round for one in self.replicas.held), default=None)
+        last_round = max((commit.round for commit in self.replicas.held), default=None)
         leaves = membership.leaving() is not None
         flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
         table = self.replicas.commit(self.transport, snapshot, droppable, (*flags, membership.spares))
-        joining, stop, store_lost, leaving, spares = table.T
-        advanced = last is not None and last != snapshot.round
+        joining, stop, store_lost, leaving, spares = table.T  # Each has one entry per rank.
+
+        advanced = last_round is not None and last_round != snapshot.round
         membership.committed(advanced=advanced)
         self.failures.tried = True
         if advanced:
             self.failures.progressed()
         logger.debug("committed round %d", snapshot.round, extra={"commit": self.replicas.held[0]})
+
         if store_lost.all():
             return Verdict(stop=STORE_LOST)
         if stop.any():
             return Verdict(stop=membership.stop or "a signal to the launcher")
+
         staying = int((leaving == 0).sum())
         waiting = int(spares.min())
         membership.handing_over = False
@@ -154,7 +157,7 @@ def run_elastic(
     """
     failures = Failures(membership)
     results = list[T]()
-    before = None
+    previous_generation = None
     while True:
         try:
             generation = membership.form()
@@ -162,9 +165,10 @@ def run_elastic(
             if ended.finished and results:  # Another worker was lost after all had reached the end.
                 return results[0]
             raise
-        _report_losses(membership, before, generation)
-        failures.regrouped(before, generation)
-        before = generation
+        _report_losses(membership, previous_generation, generation)
+        failures.regrouped(previous_generation, generation)
+        previous_generation = generation
+
         results = []
         cleanup = ExitStack()
         try:
@@ -172,6 +176,7 @@ def run_elastic(
             failures.settle(transport, generation)
         except TransportError:
             continue
+
         try:
             if (active := _active_ranks(transport, replicas, multiple)) is not None:
                 with _ending_on_thread_errors(membership, failures, generation), ExitStack() as always:
@@ -187,7 +192,8 @@ def run_elastic(
         else:
             if results:
                 return results[0]
-            raise RunEndedError("this worker was not needed", 0, finished=True)
+            raise RunEndedError("this worker was not needed", code=0, finished=True)
+
         try:
             cleanup.close()
         except Exception:  # A cause that lasts, such as a full disk, shows again in the next attempt.
@@ -198,7 +204,10 @@ def run_elastic(
 
 
 def _active_ranks(transport: Transport, replicas: Replicas, multiple: int) -> Transport | None:
-    """Return the ranks that train, or None on the others. Too few stay together to refuse the work."""
+    """Return the ranks that train, or None on the others.
+
+    If there are fewer than ``multiple`` ranks, all are returned, so that they refuse the work together.
+    """
     active = transport.size - transport.size % multiple
     if active in (0, transport.size):
         return transport

@@ -98,23 +98,25 @@ class Replicas:
             generation: The group whose commits follow, if any do.
         """
         transport = declare(transport, COMMITS)
-        mine = [commit.summary() for commit in self.held]
-        held, names = zip(*allgather_json(transport, [mine, secrets.token_hex(8)]), strict=True)
+        summaries = [commit.summary() for commit in self.held]
+        held, names = zip(*allgather_json(transport, [summaries, secrets.token_hex(8)]), strict=True)
         if generation is not None:
             self._begin(transport, generation, names[0])
-        choice, newest = choose(
-            held, () if generation is None else generation.workers, whole=not self.private
-        )
+
+        present = () if generation is None else generation.workers
+        choice, newest = choose(held, present, whole=not self.private)
         if choice is None:
             return Found(None, {}, newest)
+
         root = choice.holders[0]
-        own = self._find(choice.id)
-        if own is not None:
-            logger.debug("restoring round %d", choice.round, extra={"restoring": own})
-        text = json.dumps(own.meta).encode() if own is not None and transport.rank == root else None
-        return Found(
-            choice, json.loads(broadcast_bytes(declare(transport, SHARED_STATE), text, root)), newest
-        )
+        local_copy = self._find(choice.id)
+        if local_copy is not None:
+            logger.debug("restoring round %d", choice.round, extra={"restoring": local_copy})
+        text: bytes | None = None
+        if local_copy is not None and transport.rank == root:
+            text = json.dumps(local_copy.meta).encode()
+        meta = json.loads(broadcast_bytes(declare(transport, SHARED_STATE), text, root))
+        return Found(choice, meta, newest)
 
     def _begin(self, transport: Transport, generation: Generation, name: str) -> None:
         session = self._epoch[1] + 1 if self._epoch[0] == generation.number else 0
@@ -139,18 +141,20 @@ class Replicas:
         """
         choice = found.choice
         assert choice is not None
-        own = self._find(choice.id)
-        if own is not None:  # A round that was only prepared now takes the place of the committed one.
-            own.contents = list(choice.contents)
-        shared = self._fetch_shared(declare(transport, SHARED_STATE), choice, own)
+        local_copy = self._find(choice.id)
+        if local_copy is not None:  # A round that was only prepared now takes the place of the committed one.
+            local_copy.contents = list(choice.contents)
+
+        shared = self._fetch_shared(declare(transport, SHARED_STATE), choice, local_copy)
         if self.private:
             committed = (commit for commit in reversed(self.held) if commit.contents is not None)
-            own = own or next(committed, None)
-            parts = [] if own is None else [part.tensors for part in own.parts.values()]
+            local_copy = local_copy or next(committed, None)
+            parts = [] if local_copy is None else [part.tensors for part in local_copy.parts.values()]
             tensors = _cloned(_of_parties(parts, party_ids))
         else:
-            tensors = self._fetch_parties(transport, choice, own, party_ids)
-        self.held = [] if own is None else [own]
+            tensors = self._fetch_parties(transport, choice, local_copy, party_ids)
+        self.held = [] if local_copy is None else [local_copy]
+
         parties: PartyStates = {}
         for key, tensor in tensors.items():
             party, _, name = key.partition("/")
@@ -160,7 +164,7 @@ class Replicas:
     def _fetch_shared(self, transport: Transport, choice: Choice, own: Commit | None) -> dict[str, Tensor]:
         holders = choice.holders
         lacking = sorted(set(range(transport.size)).difference(choice.holders))
-        source_of = {rank: holders[at % len(holders)] for at, rank in enumerate(lacking)}
+        source_of = {rank: holders[index % len(holders)] for index, rank in enumerate(lacking)}
         if own is None:
             source = source_of[transport.rank]
             return self._exchange(transport, {}, [source], RECOVERY)[source].tensors
@@ -177,10 +181,12 @@ class Replicas:
         senders = sorted(set(choice.sources.values()))
         outgoing = {}
         if own is not None and rank in senders:
-            parts = [own.parts[of].tensors for of, source in choice.sources.items() if source == rank]
+            parts = [own.parts[owner].tensors for owner, source in choice.sources.items() if source == rank]
             outgoing = {dest: TensorMessage(_of_parties(parts, ids)) for dest, ids in enumerate(hosted)}
         kept = _cloned(outgoing.pop(rank).tensors) if outgoing else {}
-        received = self._exchange(transport, outgoing, [one for one in senders if one != rank], RECOVERY)
+
+        other_senders = [sender for sender in senders if sender != rank]
+        received = self._exchange(transport, outgoing, other_senders, RECOVERY)
         return kept | {
             key: tensor for message in received.values() for key, tensor in message.tensors.items()
         }
@@ -203,35 +209,48 @@ class Replicas:
         Returns:
             The ``flags`` of all ranks, with one row for each.
         """
-        transport, rank = declare(transport, COMMITS), transport.rank
+        rank = transport.rank
+        transport = declare(transport, COMMITS)
         states = snapshot.parties.items()
-        own = {f"{party}/{name}": _on_host(one) for party, state in states for name, one in state.items()}
-        replicated = [key for key in own if not droppable(key.partition("/")[2])]
+        current = {
+            f"{party}/{name}": _on_host(tensor) for party, state in states for name, tensor in state.items()
+        }
+        replicated = [key for key in current if not droppable(key.partition("/")[2])]
         content = Content.REPLICATED if replicated else Content.NOTHING
-        content |= Content.DROPPABLE if len(replicated) < len(own) else Content.NOTHING
+        content |= Content.DROPPABLE if len(replicated) < len(current) else Content.NOTHING
+
+        # Prepare. An unchanged tensor is replaced by the last commit's, so it is neither sent nor copied.
         last = self._last
-        before = {} if last is None else last.parts[rank].tensors
-        own |= {key: before[key] for key in replicated if key in before and _same(own[key], before[key])}
-        changed = {key: own[key] for key in replicated if own[key] is not before.get(key)}
-        parts = self._replicate(transport, TensorMessage(changed, [content, [*before.keys() - own.keys()]]))
+        previous = {} if last is None else last.parts[rank].tensors
+        current |= {
+            key: previous[key] for key in replicated if key in previous and _same(current[key], previous[key])
+        }
+        changed = {key: current[key] for key in replicated if current[key] is not previous.get(key)}
+        removed = [*previous.keys() - current.keys()]
+        parts = self._replicate(transport, TensorMessage(changed, [content, removed]))
+
         # Under data.local, the other sites need not know what state this one has.
-        parts[rank] = Part(own, Content.NOTHING if self.private else content, original=True)
+        parts[rank] = Part(current, Content.NOTHING if self.private else content, original=True)
         shared = {name: _on_host(tensor) for name, tensor in snapshot.tensors.items()}
         meta = json.loads(json.dumps(snapshot.meta))
         order = (*self._epoch, snapshot.round)
         commit = Commit(f"{self._epoch_id}-{snapshot.round}", order, self._workers, meta, shared, parts)
+
+        # Commit. If that fails, keep this round beside the last one.
         try:
             table = allgather_integers(transport, parts[rank].content, *flags)
         except Exception:
             commit.shared = _cloned(shared)
-            parts[rank].tensors = _cloned(own)
+            parts[rank].tensors = _cloned(current)
             self.held.append(commit)
             raise
         self.ledger.add(REPLICATION, table[0].nbytes * (transport.size - 1))
         commit.contents = table[:, 0].tolist()
+
+        # Keep the new round in the memory of the last one, which is no valid commit meanwhile.
         self.held = []
         commit.shared = _overwrite({} if last is None else last.shared, shared)
-        parts[rank].tensors = _overwrite(before, own)
+        parts[rank].tensors = _overwrite(previous, current)
         self._last = commit
         self.held = [commit]
         return table[:, 1:]
@@ -255,25 +274,27 @@ class Replicas:
         rank = transport.rank
         if rank >= active:
             tensors = {
-                key: one for at, commit in enumerate(self.held) for key, one in commit.flat(at).items()
+                key: tensor
+                for index, commit in enumerate(self.held)
+                for key, tensor in commit.flat(index).items()
             }
             message = TensorMessage(tensors, [commit.describe() for commit in self.held])
             self._exchange(transport, {rank % active: message}, (), RECOVERY)
             return
+
         sources = range(rank + active, transport.size, active)
         for message in self._exchange(transport, {}, sources, RECOVERY).values():
-            for at, description in enumerate(message.note):
-                self.adopt(Commit.from_flat(description, message.tensors, at))
+            for index, description in enumerate(message.note):
+                self.adopt(Commit.from_flat(description, message.tensors, index))
 
     def adopt(self, commit: Commit) -> None:
         """Add another worker's copy of a commit to those that this worker holds."""
-        if (own := self._find(commit.id)) is None:
+        if (local_copy := self._find(commit.id)) is None:
             self.held.append(commit)
             return
-        own.contents = own.contents or commit.contents
-        own.parts = (
-            commit.parts | own.parts | {of: part for of, part in commit.parts.items() if part.original}
-        )
+        local_copy.contents = local_copy.contents or commit.contents
+        originals = {owner: part for owner, part in commit.parts.items() if part.original}
+        local_copy.parts = commit.parts | local_copy.parts | originals
 
     def _exchange(
         self, transport: Transport, outgoing: Mapping[int, TensorMessage], sources: Sequence[int], kind: str

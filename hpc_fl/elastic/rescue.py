@@ -43,9 +43,11 @@ def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
     """
     if not held:
         return None
+
     text = json.dumps({"format": FORMAT, "commits": [commit.describe() for commit in held]}).encode()
-    tensors = {key: tensor for at, commit in enumerate(held) for key, tensor in commit.flat(at).items()}
+    tensors = {key: tensor for index, commit in enumerate(held) for key, tensor in commit.flat(index).items()}
     tensors[_DESCRIPTION] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+
     (run / RESCUE).mkdir(parents=True, exist_ok=True)
     draft = run / RESCUE / f"{worker}-{secrets.token_hex(4)}.tmp"
     try:
@@ -68,9 +70,13 @@ def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> li
             content = json.loads(tensors[_DESCRIPTION].numpy().tobytes())
             if content["format"] not in COMMIT_FORMATS:
                 raise ValueError(f"it has format {content['format']}")
-            commits += [Commit.from_flat(one, tensors, at) for at, one in enumerate(content["commits"])]
+            commits += [
+                Commit.from_flat(description, tensors, index)
+                for index, description in enumerate(content["commits"])
+            ]
         except (OSError, DamagedError, ValueError, KeyError, TypeError) as error:
             warn(f"warning: {path} cannot be read and is skipped ({error})")
+
     for commit in commits:
         commit.order = 0, 0, commit.round  # Generations are numbered from 1 again after each resume.
     return [commit for commit in commits if commit.round > after_round]
@@ -87,10 +93,11 @@ def read_checkpoint(root: Path, round_: int, warn: Callable[[str], None]) -> lis
     except (DamagedError, OSError) as error:
         warn(f"warning: {folder} cannot be read and is skipped ({error})")
         return []
-    (id_, workers, contents) = snapshot.meta[COMMIT]
+
+    id_, workers, contents = snapshot.meta[COMMIT]
     ranks = snapshot.meta[FOLDER_RANKS]
     states = snapshot.parties.items()
-    tensors = {f"{party}/{name}": one for party, state in states for name, one in state.items()}
+    tensors = {f"{party}/{name}": tensor for party, state in states for name, tensor in state.items()}
     parts = {rank: Part(tensors if rank == ranks[0] else {}, contents[rank], original=True) for rank in ranks}
     return [Commit(id_, (0, 0, round_), workers, snapshot.meta, snapshot.tensors, parts, contents)]
 

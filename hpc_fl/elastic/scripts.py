@@ -82,7 +82,7 @@ def exit_for(ended: RunEndedError, *, has_state: bool) -> SystemExit:
 
 def describe_tensors(tensors: Mapping[str, object]) -> str:
     """Return a short text that is equal for state dicts with the same tensor names, shapes and dtypes."""
-    found = {name: one for name, one in tensors.items() if isinstance(one, Tensor)}
-    layout = repr([(name, tuple(tensor.shape), tensor.dtype) for name, tensor in found.items()])
-    size = sum(tensor.numel() for tensor in found.values())
+    only_tensors = {name: value for name, value in tensors.items() if isinstance(value, Tensor)}
+    layout = repr([(name, tuple(tensor.shape), tensor.dtype) for name, tensor in only_tensors.items()])
+    size = sum(tensor.numel() for tensor in only_tensors.values())
     return f"{blake2b(layout.encode(), digest_size=4).hexdigest()} ({size:,} numbers)"

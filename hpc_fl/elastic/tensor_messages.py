@@ -50,33 +50,38 @@ def exchange_tensors(
 def _encode(message: TensorMessage) -> list[NDArray[Any]]:
     """Return the lengths, the header with the small tensors, and each large tensor."""
     tensors = message.tensors
-    entries = [(name, str(one.dtype).removeprefix("torch."), one.shape) for name, one in tensors.items()]
+    entries = [
+        (name, str(tensor.dtype).removeprefix("torch."), tensor.shape) for name, tensor in tensors.items()
+    ]
     header = np.frombuffer(json.dumps([message.note, entries]).encode(), np.uint8)
-    data = [as_bytes(tensor).numpy() for tensor in tensors.values()]
-    head = np.concatenate([header, *(one for one in data if one.size <= _SMALL_BYTES)])
+
+    arrays = [as_bytes(tensor).numpy() for tensor in tensors.values()]
+    head = np.concatenate([header, *(array for array in arrays if array.size <= _SMALL_BYTES)])
     lengths = np.array([header.size, head.size], np.int64)
-    return [lengths, head, *(one for one in data if one.size > _SMALL_BYTES)]
+    return [lengths, head, *(array for array in arrays if array.size > _SMALL_BYTES)]
 
 
 def _receive(transport: Transport, source: int) -> TensorMessage:
-    lengths = np.empty(2, np.int64)
+    lengths = np.empty(2, np.int64)  # of the JSON header, and of the header with the small tensors
     transport.recv(lengths, source, _TAG, "no")
     head = np.empty(lengths[1], np.uint8)
-    at = int(lengths[0])
+    offset = int(lengths[0])
     transport.recv(head, source, _TAG, "no")
+
     try:
-        note, entries = json.loads(head[:at].tobytes())
+        note, entries = json.loads(head[:offset].tobytes())
         tensors = {
             str(name): torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
             for name, dtype, shape in entries
         }
     except (ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise WireError(f"rank {source} sent state with a malformed header ({error})") from None
+
     for tensor in tensors.values():
         data = as_bytes(tensor).numpy()
         if data.size > _SMALL_BYTES:
             transport.recv(data, source, _TAG, "no")
         else:
-            data[:] = head[at : at + data.size]
-            at += data.size
+            data[:] = head[offset : offset + data.size]
+            offset += data.size
     return TensorMessage(tensors, note)

@@ -101,8 +101,10 @@ class Admission:
                 self._accept()
             elif self._read(key.data):
                 admitted.append(key.data)
-        overdue = time.monotonic() - _GREETING_SECONDS
-        for connection in [one for one in self._connections if one.contact is None and one.since < overdue]:
+
+        cutoff = time.monotonic() - _GREETING_SECONDS
+        overdue = [conn for conn in self._connections if conn.contact is None and conn.since < cutoff]
+        for connection in overdue:
             self.drop(connection)
         return admitted
 
@@ -146,19 +148,20 @@ class Admission:
             connection.send(refused=f"{name} was refused: {reason}")
             self.drop(connection)
             return
+
         address, port = greeting["ping"]
         self._facts = dict(greeting["facts"]) | self._facts
         # A process that inherits a worker's environment must not take that worker's place.
         connection.slot = None if greeting["slot"] in self._slots else greeting["slot"]
         connection.spare = bool(greeting["spare"])
         name = f"worker{self._number(connection.slot)}@{hostname}"
-        given = greeting.get("device")
-        connection.device = self._free_device(str(greeting["host"])) if given is None else int(given)
+        device = greeting.get("device")
+        connection.device = self._free_device(str(greeting["host"])) if device is None else int(device)
         connection.contact = Contact(next(self._ids), name, str(greeting["host"]), str(address), int(port))
         connection.send(contact=asdict(connection.contact), device=connection.device, **self._welcome)
 
     def _free_device(self, host: str) -> int:
-        taken = {one.device for one in self._connections if one.contact and one.contact.host == host}
+        taken = {conn.device for conn in self._connections if conn.contact and conn.contact.host == host}
         return next(number for number in count() if number not in taken)
 
     def _number(self, slot: int | None) -> int:
@@ -190,7 +193,8 @@ class Admission:
     def stop_listening(self) -> None:
         """Turn away the processes that have not been admitted yet, and all that come later."""
         self._listener.close()
-        for connection in [one for one in self._connections if one.contact is None]:
+        not_admitted = [connection for connection in self._connections if connection.contact is None]
+        for connection in not_admitted:
             self.drop(connection)
 
     def close(self) -> None:

@@ -128,17 +128,19 @@ class Coordinator:
 
     def _serve(self) -> None:
         clock = 0.0
-        last = time.monotonic()
+        last_tick = time.monotonic()
         broken_at = 0.0
         try:
             while self.code is None and not self._closing.is_set():
-                broken_at = broken_at if self._group.announcement.broken else clock
+                if not self._group.announcement.broken:
+                    broken_at = clock
                 eager = self._group.announcement.broken and clock - broken_at < 1
                 admitted = self._admission.poll(_EAGER_SECONDS if eager else self._rules.interval / 2)
+
                 # The time for which this process was suspended must not count as the workers' silence.
                 now = time.monotonic()
-                clock = clock + min(now - last, self._rules.interval + BEAT)
-                last = now
+                clock = clock + min(now - last_tick, self._rules.interval + BEAT)
+                last_tick = now
                 self._step(admitted, clock)
             self._closing.wait()
         finally:
@@ -156,18 +158,25 @@ class Coordinator:
             self._connections[id_] = connection
             self.contacted = True
             group.peers[id_] = Peer(connection.contact, connection.slot, connection.spare, heard=now)
+
         self._read_heartbeats(now)
         self._ping_late_workers(now)
         self._read_exits()
-        finished = [one.finished for one in self._connections.values() if one.finished is not None]
-        if not finished:
+        exit_codes = [
+            connection.finished
+            for connection in self._connections.values()
+            if connection.finished is not None
+        ]
+        if not exit_codes:
             self._forget_closed()
+
         group.announcement = replace(group.announcement, stop=self._stop)
         if self._stop and not self.has_committed:
             group.end = EXIT_RESUME, f"stopped by {self._stop} before the first round"
-        if finished:
-            self._end(finished[0], "", finished=True)
+        if exit_codes:
+            self._end(exit_codes[0], reason="", finished=True)
             return
+
         if group.end is None and (self.contacted or not group.starters):
             group.decide(now)
         if group.end is not None:
@@ -182,7 +191,8 @@ class Coordinator:
         ids = [contact.id for contact in self._published.roster if contact.id in self._group.peers]
         texts = self._store.multi_get([status_key(id_) for id_ in ids]) if ids else []
         for id_, text in zip(ids, texts, strict=True):
-            self._group.hear(id_, status := Status(**json.loads(text)), now)
+            status = Status(**json.loads(text))
+            self._group.hear(id_, status, now)
             self.has_committed = self.has_committed or status.committed > 0
 
     def _ping_late_workers(self, now: float) -> None:
@@ -234,6 +244,7 @@ class Coordinator:
             self._meeting = None
         elif self._meeting is None or self._meeting[0] != current.generation:
             self._meeting = current.generation, serve_store(self._address)
+
         roster = [peer.contact for peer in self._group.peers.values()]
         current = replace(current, roster=roster, port=self._meeting[1].port if self._meeting else 0)
         if current != self._published:
@@ -252,5 +263,6 @@ class Coordinator:
             connection.send(end=code, reason=reason, finished=finished)
         self._admission.stop_listening()
         self.lost = {peer.slot for peer in self._group.unresponsive() if peer.slot is not None}
-        self.present = {one.slot for one in self._connections.values() if one.slot is not None} - self.lost
+        slots = {connection.slot for connection in self._connections.values() if connection.slot is not None}
+        self.present = slots - self.lost
         self.code = code

@@ -76,18 +76,21 @@ class Group:
         self._rules = rules
         self._say = say
         self._spares = spares
-        self._now = self._progress = 0.0
+        self._now = 0.0
+        self._progress = 0.0
         self._first_contact = inf
         self._short_since: float | None = None
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
         self._member_slots: set[int | None] = set()
-        self._strikes = self._regroupings = 0
+        self._strikes = 0
+        self._regroupings = 0
 
     @property
     def starters(self) -> int:
         """The number of founders and spares that were not lost before the first generation."""
-        return self._ranks + self._spares - sum(slot < self._ranks + self._spares for slot in self.unfounded)
+        launched = self._ranks + self._spares
+        return launched - sum(slot < launched for slot in self.unfounded)
 
     def hear(self, id_: int, status: Status, now: float) -> None:
         """Take note of a worker's heartbeat."""
@@ -95,15 +98,16 @@ class Group:
         current = self.announcement
         if status.beat != peer.status.beat:
             peer.heard = now
+
         advanced = status.rounds != peer.status.rounds
-        if status.committed == current.generation > 0 and (
-            advanced or peer.status.committed != status.committed
-        ):
+        has_new_commit = advanced or peer.status.committed != status.committed
+        if status.committed == current.generation > 0 and has_new_commit:
             self._committed = current.members
             self._progress = now
             if advanced:
                 self._strikes = self._regroupings = 0
                 self.failed &= self._member_slots  # A heartbeat may arrive after a later exit.
+
         peer.arrived = min(peer.arrived, now) if status.waiting else inf
         peer.status = status
 
@@ -142,6 +146,7 @@ class Group:
         members = self._with_newcomers([id_ for id_ in ready if id_ in side])
         if patient and len(members) < min(self._ranks, self.starters):
             return  # The spare of a lost founder is still starting.
+
         if 2 * len(members) >= self._ranks and len(members) >= self._rules.min_ranks:
             # Rank 0 checks a resumed run against its folder, which a replaced host lacks.
             self._announce(sorted(members, key=lambda id_: -self.peers[id_].status.saved))
@@ -178,11 +183,13 @@ class Group:
         overdue = self._now - self._progress > self._rules.round_timeout + self._rules.silence
         if not overdue and not all(self._is_ready(id_) or self._is_lost(id_) for id_ in previous):
             return
+
         committed = [member.id for member in self._committed]
         veterans = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
         side = self._largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived))
         if side.issuperset(previous) and self._could_not_connect(previous, committed):
             return
+
         members = self._with_newcomers([id_ for id_ in dict.fromkeys(previous + committed) if id_ in side])
         if has_quorum(side, committed, previous) and len(members) >= self._rules.min_ranks:
             self._report(members)
@@ -193,7 +200,10 @@ class Group:
 
     def _count_regrouping(self, previous: Sequence[int], members: Sequence[int]) -> None:
         """End a run whose workers keep being lost and coming back. Exits and additions end by themselves."""
-        self._regroupings += self.peers.keys() >= set(previous) and not set(members) > set(previous)
+        none_has_exited = self.peers.keys() >= set(previous)
+        has_grown = set(members) > set(previous)
+        if none_has_exited and not has_grown:
+            self._regroupings += 1
         if self._regroupings >= _MOST_REGROUPINGS:
             self.end = (
                 EXIT_FAILURE,
@@ -226,9 +236,10 @@ class Group:
         if self._short_since is None and self.peers:
             self._short_since = self._now
             self._say(f"{lack}; waiting up to {rules.wait:g} s for more (elastic.wait)")
+
         if stop := self.announcement.stop:
             self.end = EXIT_RESUME, f"{lack}; stopped by {stop}"
-        elif not self.peers or (self.failed and all(one.spare for one in self.peers.values())):
+        elif not self.peers or (self.failed and all(peer.spare for peer in self.peers.values())):
             self.end = EXIT_FAILURE, "all workers have exited"
         elif self._has_failed_for_good():
             self.end = EXIT_FAILURE, f"{lack}, because a worker has failed with an error"
@@ -292,13 +303,13 @@ class Group:
         cut: defaultdict[int, set[int]] = defaultdict(set)
         among = set(ids)
         newest = max(ids, default=0)
-        for one in ids:
-            status = self.peers[one].status
-            for other in among.intersection(chain(status.unheard, range(status.known + 1, newest + 1))) - {
-                one
-            }:
-                cut[one].add(other)
-                cut[other].add(one)
+        for worker in ids:
+            status = self.peers[worker].status
+            not_yet_pinged = range(status.known + 1, newest + 1)
+            unheard = among.intersection(chain(status.unheard, not_yet_pinged)) - {worker}
+            for other in unheard:
+                cut[worker].add(other)
+                cut[other].add(worker)
         affected = [id_ for id_ in ids if id_ in cut]
         return among.difference(affected) | largest_side(affected, lambda one, other: other not in cut[one])
 

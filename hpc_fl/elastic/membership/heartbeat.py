@@ -62,15 +62,15 @@ class Heartbeat:
     def _beat(self) -> None:
         with suppress(RuntimeError):  # The loss of the store shows in the number of beats.
             store = TCPStore(*self._store, timeout=_CONNECT_WITHIN, wait_for_workers=False)
-            seen = b""
+            seen_version = b""
             store.set_timeout(_NEVER)
             for number in count(1):
                 self._wake.clear()
                 if self._closed:
                     return
                 store.set(self._key, json.dumps(vars(self._status(number))))
-                if (version := store.get(VERSION_KEY)) != seen:
-                    seen = version
+                if (version := store.get(VERSION_KEY)) != seen_version:
+                    seen_version = version
                     self._announced(Announcement.decode(store.get(ANNOUNCEMENT_KEY)))
                 self.beats = number
                 self._wake.wait(self._pause())

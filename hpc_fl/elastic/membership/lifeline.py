@@ -72,10 +72,13 @@ class Lifeline:
         self.socket.settimeout(_ANSWER_SECONDS)
         self.socket.connect((ticket.address, ticket.port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        chosen = None if addresses.is_loopback(ticket.address) else addresses.chosen_address(interface)
-        self.ping_socket.bind((chosen or self.socket.getsockname()[0], 0))
+
+        ping_address = None if addresses.is_loopback(ticket.address) else addresses.chosen_address(interface)
+        self.ping_socket.bind((ping_address or self.socket.getsockname()[0], 0))
         self.ping_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PING_BUFFER_BYTES)
+
         hostname = os.environ.get("SLURMD_NODENAME") or socket.gethostname().partition(".")[0]
+        local_rank = os.environ.get("LOCAL_RANK", "")
         greeting = {
             "proof": ticket.prove(str(self._next()["challenge"])),
             "hostname": hostname,
@@ -83,7 +86,7 @@ class Lifeline:
             "pid": os.getpid(),
             "slot": ticket.slot,
             "spare": ticket.spare,
-            "device": int(given) if (given := os.environ.get("LOCAL_RANK", "")).isdecimal() else None,
+            "device": int(local_rank) if local_rank.isdecimal() else None,
             "ping": self.ping_socket.getsockname()[:2],
             "facts": dict(facts),
         }

@@ -92,12 +92,12 @@ class Pings:
             return
         known = self._addresses
         self._roster = roster
-        self._addresses = {one.id: (one.address, one.port) for one in roster if one != self._own}
+        self._addresses = {peer.id: (peer.address, peer.port) for peer in roster if peer != self._own}
         self._ids = {address: id_ for id_, address in self._addresses.items()}
+
         # Each worker begins with the next one, so that none is pinged by all at once.
-        self._turns = deque(
-            sorted(self._addresses, key=lambda id_: (id_ < (self._own.id if self._own else 0), id_))
-        )
+        own_id = self._own.id if self._own else 0
+        self._turns = deque(sorted(self._addresses, key=lambda id_: (id_ < own_id, id_)))
         self._pinged = {id_: self._pinged.get(id_, -inf) for id_ in self._turns}
         self._owed = {
             id_: self._owed.get(id_, -inf) for id_ in self._turns if id_ in self._owed or id_ not in known
@@ -116,6 +116,7 @@ class Pings:
         self._turns.rotate(-in_turn)
         queued = {id_: self._pinged[id_] for id_ in awaited if id_ in self._pinged and id_ not in self._owed}
         self.ping(now, [*self._owed, *queued], [self._turns[-1 - place] for place in range(in_turn)])
+
         if len(queued) > _MOST:
             # A link may have been cut while its ping waited for its turn, so that wait counts as silence.
             earliest = now - _QUEUED_SHARE * (now - overdue[0])
@@ -134,10 +135,11 @@ class Pings:
         """Take note of the answers that have arrived."""
         with suppress(OSError):
             while True:
-                if (id_ := self._ids.get(self.socket.recvfrom(1)[1][:2])) is not None:
+                _, sender = self.socket.recvfrom(1)
+                if (id_ := self._ids.get(sender[:2])) is not None:
                     self.answered[id_] = now
                     self._owed.pop(id_, None)
 
     def unheard(self, since: float) -> list[int]:
         """Return the workers that have answered no ping from a time on, or none at all."""
-        return [id_ for id_, first in self._owed.items() if first < since]
+        return [id_ for id_, owed_since in self._owed.items() if owed_since < since]

@@ -27,29 +27,39 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
         arrived: The workers in the order in which they reached the store, which decides between equal sides.
         linked: The links that work.
     """
-    cut = {one: [other for other in arrived if other != one and not linked(one, other)] for one in arrived}
+    cut = {
+        worker: [other for other in arrived if other != worker and not linked(worker, other)]
+        for worker in arrived
+    }
+
     # Bit i of a set stands for the i-th best linked of the workers that have a cut link.
     order = sorted(filter(cut.__getitem__, arrived), key=lambda one: len(cut[one]))
-    bit = {one: 1 << place for place, one in enumerate(order)}
-    excluded = {one: sum(map(bit.__getitem__, cut[one])) for one in arrived}
+    bit = {worker: 1 << place for place, worker in enumerate(order)}
+    excluded = {worker: sum(map(bit.__getitem__, cut[worker])) for worker in arrived}
 
     def side_of(seed: int) -> int:
-        chosen, left = bit.get(seed, 0), (1 << len(order)) - 1 & ~excluded[seed] & ~bit.get(seed, 0)
-        while left:
-            best = left & -left
-            chosen, left = chosen | best, left & ~best & ~excluded[order[best.bit_length() - 1]]
+        all_bits = (1 << len(order)) - 1
+        chosen = bit.get(seed, 0)
+        candidates = all_bits & ~excluded[seed] & ~chosen
+        while candidates:
+            best_bit = candidates & -candidates  # the lowest bit that is set
+            best_worker = order[best_bit.bit_length() - 1]
+            chosen |= best_bit
+            candidates &= ~best_bit & ~excluded[best_worker]
         return chosen
 
     # Workers with the same cut links lead to the same side.
-    distinct = list({excluded[one]: None for one in sorted(arrived, key=lambda one: len(cut[one]))})
+    best_linked_first = sorted(arrived, key=lambda one: len(cut[one]))
+    distinct_cuts = list({excluded[worker]: None for worker in best_linked_first})
     seeds = []
-    tried = set(distinct[:_MOST_SEEDS])
-    for one in arrived:
-        if excluded[one] in tried:
-            tried.remove(excluded[one])
-            seeds.append(one)
+    cuts_to_try = set(distinct_cuts[:_MOST_SEEDS])
+    for worker in arrived:
+        if excluded[worker] in cuts_to_try:
+            cuts_to_try.remove(excluded[worker])
+            seeds.append(worker)
+
     side = max(map(side_of, seeds), key=int.bit_count, default=0)
-    return {one for one in arrived if one not in bit or side & bit[one]}
+    return {worker for worker in arrived if worker not in bit or side & bit[worker]}
 
 
 def has_quorum(side: Collection[int], committed: Collection[int], previous: Collection[int]) -> bool:

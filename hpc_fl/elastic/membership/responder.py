@@ -29,6 +29,7 @@ def main(descriptor: int, worker: int) -> None:
         while os.getppid() == worker:
             with suppress(OSError):
                 data, sender = udp.recvfrom(1)
+                # The state is the first field after the command's name, which is in parentheses.
                 if data == b"?" and status.read_bytes().rpartition(b") ")[2][:1] not in _STOPPED:
                     udp.sendto(b"!", sender)
 

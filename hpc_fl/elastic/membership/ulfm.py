@@ -41,7 +41,10 @@ class UlfmMembership(Membership):
             if not self._agreed:  # Ranks that have finished wait in this agreement.
                 self._transport.agree(0)
             self._shrink()
-        self._number, self._agreed, size = self._number + 1, False, self._transport.size
+        self._number += 1
+        self._agreed = False
+
+        size = self._transport.size
         if size < self.rules.min_ranks:
             text = f"{size} ranks are left, but elastic.min_ranks is {self.rules.min_ranks}"
             raise RunEndedError(text, EXIT_RESUME)
@@ -50,14 +53,15 @@ class UlfmMembership(Membership):
 
     def _shrink(self) -> None:
         """Shrink the transport until no further rank dies meanwhile."""
-        made: list[tuple[Transport, list[int]]] = []
-        while not self._transport.agree(len(made)):
-            made.clear()
+        # The list has one entry if the last attempt has succeeded on this rank, and none otherwise.
+        shrunk: list[tuple[Transport, list[int]]] = []
+        while not self._transport.agree(len(shrunk)):
+            shrunk.clear()
             with suppress(DeadRanksError):
                 alive = self._transport.shrink()
                 first_ranks = allgather_integers(alive, self.first_ranks[self._transport.rank])
-                made.append((alive, first_ranks[:, 0].tolist()))
-        self._transport, self.first_ranks = made[0]
+                shrunk.append((alive, first_ranks[:, 0].tolist()))
+        self._transport, self.first_ranks = shrunk[0]
 
     def leave(self) -> None:
         self._transport.revoke()

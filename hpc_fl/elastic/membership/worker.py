@@ -85,10 +85,12 @@ class StoreMembership(Membership):
         self._saved = saved
         if ticket.slot is None:
             assign_device_rank(line.device_rank)
+
         self._responder = Responder(line.ping_socket)
         udp = socket.socket(line.ping_socket.family, socket.SOCK_DGRAM)
         udp.bind((line.contact.address, 0))
         self._pings = Pings(line.contact, udp)
+
         self._changed = threading.Condition()
         self._announcement = self._entered = Announcement()
         """The newest announcement, and that of the last generation that this worker entered."""
@@ -98,11 +100,13 @@ class StoreMembership(Membership):
         self._mesh: Mesh | None = None
         self._transport: TorchTransport | None = None
         self._waiting_since: float | None = None
-        self._committed = self._rounds = 0
+        self._committed = 0
+        self._rounds = 0
         self._links: tuple[int, list[int]] = -1, []
         """The highest id that this worker pings, and the ids of those that it has not heard lately."""
         self._problem = ""
         self._store_silence = 0.0
+
         store = ticket.address, line.store_port
         self._heartbeat = Heartbeat(store, line.contact.id, self._status, self._pause, self._announced)
         self._watchdog = threading.Thread(target=self._watch, name="hpc_fl watchdog", daemon=True)
@@ -122,7 +126,7 @@ class StoreMembership(Membership):
                 continue
             self._transport = TorchTransport(mesh, Scope(0, range(mesh.size)))
             if not self.broken:  # Otherwise it has ended before the watchdog could close this mesh.
-                names, hosts = zip(*((one.name, one.host) for one in entered.members), strict=True)
+                names, hosts = zip(*((member.name, member.host) for member in entered.members), strict=True)
                 return Generation(entered.generation, self._transport, names, hosts)
 
     def wait_for_start(self) -> int:
@@ -145,14 +149,14 @@ class StoreMembership(Membership):
             try:
                 while True:
                     self._require_run()
-                    now = self._announcement
-                    is_new = now.generation > self._entered.generation
-                    if is_new and self._line.contact in now.members:
-                        self._entered = now
+                    latest = self._announcement
+                    is_new = latest.generation > self._entered.generation
+                    if is_new and self._line.contact in latest.members:
+                        self._entered = latest
                         self._problem = ""
-                        if not now.broken:
+                        if not latest.broken:
                             self._ended = threading.Event()
-                            return now
+                            return latest
                     self._changed.wait(BEAT)
             finally:
                 self._waiting_since = None
@@ -170,21 +174,21 @@ class StoreMembership(Membership):
             raise RunEndedError(f"the store has not answered for {self._store_silence:.0f} s", EXIT_RESUME)
 
     def _connect(self, entered: Announcement) -> Mesh:
-        own = self._line.contact
+        contact = self._line.contact
         limit = 3 * self.rules.silence + 10
         store = TCPStore(
             self.ticket.address, entered.port, timeout=timedelta(seconds=limit), wait_for_workers=False
         )
         if torch.cuda.is_available():
-            addresses.suggest_to_nccl(own.address)
+            addresses.suggest_to_nccl(contact.address)
         return Mesh(
             store,
-            entered.members.index(own),
+            entered.members.index(contact),
             len(entered.members),
             self._timeout,
-            address=own.address,
+            address=contact.address,
             nccl=nccl_is_usable(),
-            host=own.host,
+            host=contact.host,
             connect_within=limit,
         )
 
@@ -242,8 +246,8 @@ class StoreMembership(Membership):
 
     @property
     def joining(self) -> bool:
-        now = self._announcement
-        return now.joining and now.generation == self._entered.generation and not self.store_lost
+        latest = self._announcement
+        return latest.joining and latest.generation == self._entered.generation and not self.store_lost
 
     @property
     def spares(self) -> int:
@@ -272,17 +276,17 @@ class StoreMembership(Membership):
     def _status(self, beat: int) -> Status:
         with self._changed:
             waiting = self._waiting_since is not None
-            now = self._announcement
+            latest = self._announcement
             entered = self._entered
             if self.idle:
                 self._committed, self._rounds = entered.generation, self._rounds + 1
-            left = entered.generation - (not self._ended.is_set())
-            if waiting and self._line.contact not in now.members:
-                left = now.generation
+            last_left = entered.generation if self._ended.is_set() else entered.generation - 1
+            if waiting and self._line.contact not in latest.members:
+                last_left = latest.generation
             return Status(
                 beat,
                 waiting,
-                left,
+                last_left,
                 self._committed,
                 self._rounds,
                 *self._links,
@@ -293,9 +297,9 @@ class StoreMembership(Membership):
 
     def _pause(self) -> float:
         since = self._waiting_since
-        eager = max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
+        eager_pause = max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
         is_eager = since is not None and time.monotonic() - since < 1
-        return min(eager, self.rules.interval) if is_eager else self.rules.interval
+        return min(eager_pause, self.rules.interval) if is_eager else self.rules.interval
 
     def _announced(self, announcement: Announcement) -> None:
         with self._changed:
@@ -306,11 +310,11 @@ class StoreMembership(Membership):
     def _leave_if_ended(self, silent: list[int]) -> None:
         """Leave the current generation if the coordinator has ended it, or one of its workers is silent."""
         with self._changed:
-            now = self._announcement
+            latest = self._announcement
             entered = self._entered
-            is_over = now.broken or now.generation > entered.generation or self._line.end is not None
+            is_over = latest.broken or latest.generation > entered.generation or self._line.end is not None
             unguarded = self._store_silence > self.rules.round_timeout  # Nobody else would notice a hang.
-            if is_over or unguarded or not {one.id for one in entered.members}.isdisjoint(silent):
+            if is_over or unguarded or not {member.id for member in entered.members}.isdisjoint(silent):
                 self.leave()
 
     def _watch(self) -> None:
@@ -318,38 +322,43 @@ class StoreMembership(Membership):
         line = self._line
         pings = self._pings
         clock = 0.0
-        last = time.monotonic()
+        last_tick = time.monotonic()
         beats = 0
-        answered = 0.0
-        ended = 0.0
+        store_answered_at = 0.0
+        ended_at = 0.0
         while not self._closed.is_set():
             roster = self._announcement.roster
             pause = BEAT if self.broken else rules.interval
             pings.follow(roster)
             pings.send(clock, self._awaited(), (clock - rules.silence, clock - rules.interval))
             self._responder.revive()
+
             poller = select.poll()  # select() takes no descriptor above 1,023.
             if not line.closed:
                 poller.register(line.socket, select.POLLIN)
             if poller.poll(1000 * pause):
                 line.read()
+
             # The time for which this process was suspended must not count as the others' silence.
             now = time.monotonic()
-            clock = clock + min(now - last, rules.interval + BEAT)
-            last = now
+            clock = clock + min(now - last_tick, rules.interval + BEAT)
+            last_tick = now
+
             pings.receive(clock)
             self._links = (
-                max((one.id for one in roster), default=-1),
+                max((contact.id for contact in roster), default=-1),
                 pings.unheard(clock - rules.silence / 2),
             )
             if self._heartbeat.beats != beats:
                 beats = self._heartbeat.beats
-                answered = clock
-            self._store_silence = clock - answered
+                store_answered_at = clock
+            self._store_silence = clock - store_answered_at
             self._leave_if_ended(pings.unheard(clock - rules.silence))
+
             is_over = line.end is not None or self._store_silence > rules.round_timeout + rules.wait
-            ended = ended if is_over and not self.idle else clock
-            if clock - ended > _LAST_SECONDS + rules.silence:
+            if not is_over or self.idle:
+                ended_at = clock
+            if clock - ended_at > _LAST_SECONDS + rules.silence:
                 self._exit()
 
     def _awaited(self) -> list[int]:
