@@ -125,7 +125,7 @@ def _converged_draws(dense_outcomes: Mapping[Draw, Outcome]) -> list[Draw]:
     for draw, dense in dense_outcomes.items():
         lowest_loss = dense.lowest_loss
         if not lowest_loss:  # That of real data is unknown, so the best draw of the task stands for it.
-            lowest_loss = min(other.loss for of, other in dense_outcomes.items() if of.task == draw.task)
+            lowest_loss = min(other.loss for peer, other in dense_outcomes.items() if peer.task == draw.task)
         if dense.loss - lowest_loss < _CONVERGED_DISTANCE * (dense.initial_loss - lowest_loss):
             converged.append(draw)
     return converged

@@ -63,7 +63,8 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
     """Time a step of each pipeline schedule against the unsplit model on one core, and on two."""
     stages, microbatches, depth, batch, times = _numbers(opts)
     torch.manual_seed(0)
-    module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(batch)
+    module = nn.Sequential(*make_layers(depth))
+    x, y = make_batch(batch)
     models = {
         name: split(module, x, stages=stages, microbatches=microbatches, schedule=name) for name in SCHEDULES
     }
@@ -74,24 +75,25 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
         loss_of(module(x), y).backward()  # type: ignore[no-untyped-call]
 
     halves = [(x[: batch // 2], y[: batch // 2]), (x[batch // 2 :], y[batch // 2 :])]
-    both = Workers.on([torch.device("cpu")] * 2)
+    two_cores = Workers.on([torch.device("cpu")] * 2)
 
     def half(core: int) -> None:
-        ins, targets = halves[core]
-        torch.autograd.grad(loss_of(module(ins), targets), list(module.parameters()))
+        inputs, targets = halves[core]
+        torch.autograd.grad(loss_of(module(inputs), targets), list(module.parameters()))
 
     def in_stages(name: str) -> None:
         models[name].backward(x, y, loss_of)
         waits[name].append(models[name].pipeline.waiting)
 
-    subjects: list[Callable[[], None]] = [plain, lambda: both.run(half)]
+    subjects: list[Callable[[], None]] = [plain, lambda: two_cores.run(half)]
     subjects += [partial(in_stages, name) for name in SCHEDULES]
     unsplit, data_parallel, *others = interleave(
         *(partial(timed, subject) for subject in subjects), times=times
     )
+
     seconds = dict(zip(SCHEDULES, others, strict=True))
     fields = {"n": sum(p.numel() for p in module.parameters()), "threads": stages}
-    formula = (stages - 1) / (microbatches + stages - 1)
+    bubble_share = (stages - 1) / (microbatches + stages - 1)
     return [
         *(
             Record.of(f"{stages} stages, {name}", took, "unsplit", unsplit, _TARGETS.get(name), **fields)
@@ -103,7 +105,9 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
         ),
         Record.of("1f1b", seconds["1f1b"], "unsplit on two cores", data_parallel, None, **fields),
         Record.of("zero_bubble", seconds["zero_bubble"], "1f1b", seconds["1f1b"], 1.0, **fields),
-        Record.of("devices wait, 1f1b", median(waits["1f1b"]), "formula", formula, 1.15, unit="", **fields),
+        Record.of(
+            "devices wait, 1f1b", median(waits["1f1b"]), "formula", bubble_share, 1.15, unit="", **fields
+        ),
     ]
 
 
@@ -111,7 +115,7 @@ def _memory(opts: BenchmarkOptions) -> list[Record]:
     """Compare a step's peak tensor memory with the plan. All stages share one device, for the profiler."""
     _, microbatches, depth, batch, _ = _numbers(opts)
     module = nn.Sequential(*make_layers(depth))
-    (x, y) = make_batch(4 * batch)
+    x, y = make_batch(4 * batch)
     weights = sum(tensor.nbytes for tensor in module.parameters())
     results = []
     for stages, schedule, checkpointing in _MEMORY_CASES:
@@ -142,11 +146,12 @@ def _torch(opts: BenchmarkOptions) -> list[Record]:
         results.setdefault("torch", []).append(
             run_worker(pipelines.torch_step_seconds, *numbers, where=numbers[0])
         )
-    theirs = median(results.pop("torch"))
+
+    torch_seconds = median(results.pop("torch"))
     fields = {"threads": numbers[0]}
     baseline = "torch.distributed.pipelining"
     return [
-        Record.of(f"{numbers[0]} stages, {name}", median(took), baseline, theirs, 0.9, **fields)
+        Record.of(f"{numbers[0]} stages, {name}", median(took), baseline, torch_seconds, 0.9, **fields)
         for name, took in results.items()
     ]
 
@@ -167,15 +172,15 @@ def _accuracy(opts: BenchmarkOptions) -> list[Record]:
     for config in (DIGITS, examples / "transformer_2x2.yaml"):
         for name, settings in _EXCHANGES.items():
             # Small steps would measure how four ranks share two cores.
-            same = ("parties=2", "partition=shuffle", "training.batch_size=64", *settings)
+            shared = ("parties=2", "partition=shuffle", "training.batch_size=64", *settings)
             whole = Runs(config, opts.number("rounds"), 2, seeds)
             divided = Runs(config, opts.number("rounds"), 4, seeds)
             results.append(
                 divided.compared(
                     f"{config.stem}, {name}, 2 parties of 2 ranks",
-                    divided.each("parallel.party_ranks=2", *same),
-                    ("of 1 rank", whole.each("parallel.party_ranks=1", *same)),
-                    0.5,
+                    divided.each("parallel.party_ranks=2", *shared),
+                    ("of 1 rank", whole.each("parallel.party_ranks=1", *shared)),
+                    0.5,  # the margin in percentage points
                 )
             )
     return results

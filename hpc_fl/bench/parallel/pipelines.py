@@ -35,8 +35,8 @@ class _Embedding(nn.Module):
         self.positions = nn.Embedding(_TOKENS, _WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.tokens(x) + self.positions.weight
-        return found
+        embedded: Tensor = self.tokens(x) + self.positions.weight
+        return embedded
 
 
 def make_layers(depth: int) -> list[nn.Module]:
@@ -62,7 +62,7 @@ def allocated(work: Callable[[], Any]) -> int:
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as profiler:
         work()
     assert profiler.profiler is not None
-    events = [one for one in profiler.profiler.kineto_results.events() if one.name() == "[memory]"]
+    events = [event for event in profiler.profiler.kineto_results.events() if event.name() == "[memory]"]
     changes = (event.nbytes() for event in sorted(events, key=lambda event: event.start_ns()))
     return max(accumulate(changes), default=0)
 
@@ -71,7 +71,7 @@ def ours(schedule: str, stages: int, microbatches: int, depth: int, batch: int, 
     """Return the median seconds of a step of hpc_fl's pipeline, whose stages are threads of this process."""
     torch.manual_seed(0)
     module = nn.Sequential(*make_layers(depth))
-    (x, y) = make_batch(batch)
+    x, y = make_batch(batch)
     model = split(module, x, stages=stages, microbatches=microbatches, schedule=schedule)
     return interleave(partial(timed, lambda: model.backward(x, y, loss_of)), times=times, warmup=2)[0]
 
@@ -88,8 +88,10 @@ def torch_step_seconds(stages: int, microbatches: int, depth: int, batch: int, t
         "127.0.0.1", _PORT, stages, is_master=rank == 0
     )
     distributed.init_process_group("gloo", store=store, rank=rank, world_size=stages)
+
     layers = make_layers(depth)
-    (x, y) = make_batch(batch)
+    x, y = make_batch(batch)
+    # The stages share the blocks evenly. The first also has the embedding, and the last the head.
     ends = [0, *(1 + round(depth * stage / stages) for stage in range(1, stages)), len(layers)]
     part = nn.Sequential(*layers[ends[rank] : ends[rank + 1]])
     schedule = Schedule1F1B(

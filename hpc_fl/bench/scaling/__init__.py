@@ -39,7 +39,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     selection = {key: value for key, value in options.items() if key in benchmark.options}
     chosen = BenchmarkOptions("scaling", selection).names("case", CASES)
     declared = {name: benchmark.case_options[name] for name in chosen}
-    accepted = {key: option for own in (benchmark.options, *declared.values()) for key, option in own.items()}
+    option_tables = (benchmark.options, *declared.values())
+    accepted = {key: option for table in option_tables for key, option in table.items()}
+
     # The keys of a run's configuration, such as model or exchange.levels, belong to the sweep.
     keys = [key for key in options if key not in accepted and key.partition(".")[0] in Config.model_fields]
     settings = {key: options.pop(key) for key in keys}
@@ -57,9 +59,10 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     for name in chosen:
         given = {key: value for key, value in options.items() if key in declared[name]}
         opts = BenchmarkOptions(f"scaling case={name}", given, declared[name])
-        for some in sweep.run(opts, settings) if name == "sweep" else CASES[name](opts):
-            records += some
-            yield some
+        batches = sweep.run(opts, settings) if name == "sweep" else CASES[name](opts)
+        for batch in batches:
+            records += batch
+            yield batch
     if path := options.get("figure"):
         from hpc_fl.bench.scaling.figure import draw  # with matplotlib
 

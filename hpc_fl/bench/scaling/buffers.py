@@ -34,7 +34,7 @@ _SIZE_RANKS: Final = 6
 def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield the peak memory of a large 1-bit exchange, then each scheme's bytes per element and rank."""
     n = opts.number("n")
-    each = opts.number("table")
+    table_n = opts.number("table")
     schemes = opts.names("schemes", SCHEMES) or SCHEMES
     fits = min(n, available() // _BYTES_PER_ELEMENT)
     if fits < n:
@@ -46,11 +46,12 @@ def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         title = f"{fits:,} elements, {_WHOLE}: memory of both ranks"
         allowed = _MEMORY_TARGET * fits / n
         yield [Record.at_most(title, results["together"] / _GIB, allowed, "GiB", n=fits, ranks=2)]
-    for name in track({f"{each:,} elements, {name}": name for name in schemes}):
-        results = run_worker(measure, name, each, 2, where=2)
-        per_element = (results["peak"] - results["before"]) / each
+
+    for name in track({f"{table_n:,} elements, {name}": name for name in schemes}):
+        results = run_worker(measure, name, table_n, 2, where=2)
+        per_element = (results["peak"] - results["before"]) / table_n
         title = f"{name}: memory of a rank for a parameter"
-        fields = {"n": each, "ranks": 2}
+        fields = {"n": table_n, "ranks": 2}
         yield [Record.of(title, per_element, "the buffer", 4.0, None, unit="B", **fields)]
 
 
@@ -105,6 +106,5 @@ def measure(name: str, n: int, times: int) -> dict[str, Any]:
         together = np.array([peak_share()])
         transport.allreduce(highest, "max")
         transport.allreduce(together)
-    return dict(
-        zip(("seconds", "before", "peak", "together"), [*highest.tolist(), *together.tolist()], strict=True)
-    )
+    values = [*highest.tolist(), *together.tolist()]
+    return dict(zip(("seconds", "before", "peak", "together"), values, strict=True))

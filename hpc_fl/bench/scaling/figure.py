@@ -29,10 +29,13 @@ _PANELS: Final = {
 
 def draw(records: Sequence[Record], path: Path) -> None:
     """Plot each recorded quantity against the ranks. Raises ConfigError if the file cannot be written."""
-    records = [one for one in records if one.seconds]  # A single node has no link.
-    panels = {key: title for key, title in _PANELS.items() if any(f": {key};" in one.case for one in records)}
+    records = [record for record in records if record.seconds]  # A single node has no link.
+    panels = {
+        key: title for key, title in _PANELS.items() if any(f": {key};" in record.case for record in records)
+    }
     if not panels:
         raise ConfigError("figure: there is nothing to plot; give at least one of ranks and of schemes")
+
     columns = 2 if len(panels) == 4 else min(3, len(panels))
     height = -(-len(panels) // columns)
     with canvas.plotting():
@@ -42,11 +45,12 @@ def draw(records: Sequence[Record], path: Path) -> None:
             spare.remove()
         for axis, (quantity, title) in zip(axes, panels.items(), strict=False):
             for name in _COLOURS:
-                own = [one for one in records if one.case.startswith(f"{name}: {quantity};")]
-                _draw_lines(axis, name, quantity, own)
+                series = [record for record in records if record.case.startswith(f"{name}: {quantity};")]
+                _draw_lines(axis, name, quantity, series)
             axis.set(xlabel="ranks", title=title)
             axis.set_xscale("log", base=2)
             axis.xaxis.set_major_formatter("{x:g}")
+
         keys = [axes[0].plot([], [], color=colour, label=name)[0] for name, colour in _COLOURS.items()]
         keys += [
             axes[0].plot([], [], color=canvas.INK, label=how, **style)[0] for how, style in _STYLES.items()
@@ -58,12 +62,14 @@ def draw(records: Sequence[Record], path: Path) -> None:
 def _draw_lines(axis: canvas.Axes, name: str, quantity: str, records: Sequence[Record]) -> None:
     if not records:
         return
-    values = [one.seconds for one in records]
+    values = [record.seconds for record in records]
     lines = {"measured" if name == TORCH else "simulated": values}
     if quantity == NETWORK:
-        lines = {"simulated": [one.yardstick_seconds or 0.0 for one in records], "predicted": values}
+        lines = {"simulated": [record.yardstick_seconds or 0.0 for record in records], "predicted": values}
     for how, line in lines.items():
-        axis.plot([one.ranks for one in records], line, color=_COLOURS[name], markersize=5, **_STYLES[how])
+        axis.plot(
+            [record.ranks for record in records], line, color=_COLOURS[name], markersize=5, **_STYLES[how]
+        )
     if name == TORCH:
         axis.set_ylim(0, 1.2 * max(values))
     else:

@@ -24,14 +24,14 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     schemes = opts.names("schemes", {name: case for name, case in SCHEMES.items() if case.formula})
     n = opts.number("n", 8)
     times = opts.number("times")
-    several = [
+    all_series = [
         Series(_elements_for_equal_bytes(name, n), [name], times=times, warmup=_WARMUP, statistic="least")
         for name in schemes
     ]
     results: dict[str, list[Timing]] = {}
     for hosts in track({f"{hosts} hosts": hosts for hosts in sorted(opts.numbers("hosts", 2))}):
         with NetLab(hosts, opts["rate"], **NETWORK) as lab:
-            for series in several:
+            for series in all_series:
                 for timing in timings_of(series, lab):
                     results.setdefault(timing.name, []).append(timing)
     for first, *others in results.values():

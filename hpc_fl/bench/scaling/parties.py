@@ -30,6 +30,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     results: dict[int, dict[str, Any]] = {}
     for count in track({f"{count:,} parties": count for count in (cohort, parties)}):
         results[count] = run_worker(measure, count, cohort, rounds, where=_RANKS)
+
     many = results[parties]
     few = results[cohort]
     title = f"{parties:,} parties, cohort of {cohort:,}"
@@ -40,8 +41,12 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         Record.at_most(f"{title}: memory of all ranks for the others", unseen, _GIGABYTES, "GB", **fields),
     ]
     for what, unit in (("memory", "GB"), ("round", "s"), ("start", "s")):
-        one, other = (results[count][what] / (1e9 if unit == "GB" else 1.0) for count in (parties, cohort))
-        yield [Record.of(f"{title}: {what}", one, f"{cohort:,} parties", other, None, unit=unit, **fields)]
+        scale = 1e9 if unit == "GB" else 1.0
+        value = many[what] / scale
+        baseline = few[what] / scale
+        yield [
+            Record.of(f"{title}: {what}", value, f"{cohort:,} parties", baseline, None, unit=unit, **fields)
+        ]
 
 
 def config_for(parties: int, cohort: int) -> dict[str, Any]:
@@ -68,6 +73,7 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
         spans = session.context.spans
         federation.begin()
         start = time.perf_counter() - began
+
         taken = []
         for _ in range(rounds):
             transport.barrier()
@@ -79,9 +85,10 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
             taken.append((whole, whole - sum(phases.values())))
         slowest = np.array([start, *(median(column) for column in zip(*taken, strict=True))])
         transport.allreduce(slowest, "max")
+
         federation.last = federation.round + 1
         session.run()  # one more round, with evaluation and the checkpoint
         memory = np.array([peak_share()])
         transport.allreduce(memory)
-    names = dict(zip(("start", "round", "own"), slowest.tolist(), strict=True))
-    return {**names, "memory": int(memory[0]), "n": federation.model.n}
+    seconds = dict(zip(("start", "round", "own"), slowest.tolist(), strict=True))
+    return {**seconds, "memory": int(memory[0]), "n": federation.model.n}

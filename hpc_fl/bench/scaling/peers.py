@@ -44,10 +44,10 @@ class _Peers:
         return self._across.dup() if self._across else type(self)(self.size // self.local_size, 1)
 
     def allgather(self, send: Buffer, recv: Buffer) -> None:
-        mine = host_array(send).reshape(-1)
+        sent = host_array(send).reshape(-1)
         rows = host_array(recv).reshape(self.size, -1)
-        names_node = mine.dtype == np.int64 and mine.tolist() == [0] and self.size > self.local_size > 1
-        rows[:] = np.arange(self.size)[:, None] // self.local_size if names_node else mine
+        names_node = sent.dtype == np.int64 and sent.tolist() == [0] and self.size > self.local_size > 1
+        rows[:] = np.arange(self.size)[:, None] // self.local_size if names_node else sent
 
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         host_array(recv).reshape(self.size, -1)[:] = host_array(send).reshape(self.size, -1)[0]

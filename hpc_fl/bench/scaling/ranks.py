@@ -45,11 +45,11 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     counts = rank_counts(opts)
     n = buffer_size(opts)
     for name in track({name: name for name in opts.names("schemes", SCHEMES)}):
-        found = {ranks: _counts(name, ranks, n) for ranks in counts}
-        yield _records(name, found, n)
+        by_ranks = {ranks: _counts(name, ranks, n) for ranks in counts}
+        yield _records(name, by_ranks, n)
     if real := [ranks for ranks in counts if ranks <= _MOST_REAL_RANKS]:
-        found = dict(zip(real, run_worker(resources, real), strict=True))
-        yield _records(TORCH, found, _ELEMENTS)
+        by_ranks = dict(zip(real, run_worker(resources, real), strict=True))
+        yield _records(TORCH, by_ranks, _ELEMENTS)
 
 
 def _counts(name: str, ranks: int, n: int) -> dict[str, float]:
@@ -88,16 +88,18 @@ def _resources(ranks: int) -> dict[str, float]:
     def in_use() -> list[int]:
         return [len(os.listdir(f"/proc/self/{kind}")) for kind in ("task", "fd")]  # noqa: PTH208
 
-    store, before, during = HashStore(), in_use(), list[int]()
+    store = HashStore()
+    before = in_use()
+    during = list[int]()
     all_there = threading.Barrier(ranks, lambda: during.extend(in_use()), _SECONDS)
 
     def work(rank: int) -> None:
         with ExitStack() as stack:
             transport = stack.enter_context(closing(connect(store, rank, ranks, _SECONDS)))
-            for scheme in (one for name, one in SCHEMES.items() if name != GOSSIP):
-                stack.enter_context(closing(reduction(transport, scheme.codec))).allreduce(
-                    torch.ones(_ELEMENTS)
-                )
+            for name, scheme in SCHEMES.items():
+                if name != GOSSIP:
+                    reducer = stack.enter_context(closing(reduction(transport, scheme.codec)))
+                    reducer.allreduce(torch.ones(_ELEMENTS))
             all_there.wait()
 
     with ThreadPoolExecutor(ranks) as pool:

@@ -37,7 +37,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def train_each(rounds: int) -> dict[str, tuple[int, float, float]]:
     """Return each scheme's number of different models and its first and last loss, on rank 0."""
-    found = {}
+    results = {}
     with worker(threads=1) as (transport, folder):
         for name, exchange in _EXCHANGES.items():
             tree = synthetic_run(
@@ -49,5 +49,5 @@ def train_each(rounds: int) -> dict[str, tuple[int, float, float]]:
             models = len(set(allgather_bytes(transport, blake2b(weights).digest())))
             if transport.rank == 0:
                 first, *_, last = read_jsonl(folder / name / "metrics.jsonl")
-                found[name] = models, first["loss"], last["loss"]
-    return found
+                results[name] = models, first["loss"], last["loss"]
+    return results

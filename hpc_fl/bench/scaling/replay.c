@@ -18,13 +18,13 @@ typedef struct {
 
 static Event *read_trace(const char *path, int *count) {
     FILE *file = fopen(path, "r");
-    Event *events = NULL, one;
+    Event *events = NULL, event;
     if (file == NULL) MPI_Abort(MPI_COMM_WORLD, 1);
     *count = 0;
-    while (fscanf(file, "%15s %15s %d %d %d %d", one.call, one.group, &one.bytes, &one.peer, &one.tag,
-                  &one.in_pairs) == 6) {
+    while (fscanf(file, "%15s %15s %d %d %d %d", event.call, event.group, &event.bytes, &event.peer,
+                  &event.tag, &event.in_pairs) == 6) {
         events = realloc(events, (*count + 1) * sizeof(Event));
-        events[(*count)++] = one;
+        events[(*count)++] = event;
     }
     fclose(file);
     return events;

@@ -63,6 +63,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     n = buffer_size(opts)
     if min(counts) <= PER_NODE:
         raise ConfigError(f"ranks: got {min(counts)}, expected at least two nodes of {PER_NODE} ranks")
+
     machine = ASSUMED.with_link(opts.number("gbit"), opts.number("latency_us", 0))
     free = LinkSpeed(latency=Estimate.of(0.0, "given"), bandwidth=Estimate.of(_FREE, "given"))
     machine = machine.model_copy(update={"within": free})
@@ -83,7 +84,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 def simulate(program: Path, trace: Trace, link: Link) -> float:
     """Return the seconds of ``trace`` on nodes that each have one ``link`` to a switch without a limit."""
     calls, hosts, platform = (program.with_name(name) for name in ("trace.txt", "hosts.txt", "platform.xml"))
-    in_pairs = {group: int(trace.swaps_in_pairs(group)) for group in {one.group for one in trace.events}}
+    in_pairs = {group: int(trace.swaps_in_pairs(group)) for group in {event.group for event in trace.events}}
     lines = (" ".join(map(str, (*event, in_pairs[event.group]))) for event in trace.events)
     calls.write_text("\n".join(lines))
     hosts.write_text("".join(f"n{rank // trace.per_node}\n" for rank in range(trace.ranks)))
@@ -92,6 +93,7 @@ def simulate(program: Path, trace: Trace, link: Link) -> float:
     platform.write_text(
         _PLATFORM.format(last=trace.ranks // trace.per_node - 1, cores=trace.per_node, **speeds)
     )
+
     command = ["smpirun", "-np", trace.ranks, "-platform", platform, "-hostfile", hosts]
     command += [*(f"--cfg={key}:{value}" for key, value in _SETTINGS.items()), program, calls, trace.per_node]
     return float(run_command(list(map(str, command)), TIME_LIMIT))

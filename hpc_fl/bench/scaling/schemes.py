@@ -80,13 +80,15 @@ def method_of(name: str, ranks: int, n: int) -> str:
 
 def record_exchange(name: str, ranks: int, n: int) -> Trace:
     """Return the calls of rank 0's second exchange of ``n`` elements."""
-    trace, method = Trace(ranks, min(ranks, PER_NODE)), method_of(name, ranks, n)
+    trace = Trace(ranks, min(ranks, PER_NODE))
+    method = method_of(name, ranks, n)
     nodes = [rank // trace.per_node for rank in range(ranks)]
 
     def work(transport: Transport, thread: int = 0) -> None:
         generator = torch.Generator().manual_seed(thread)
         with _open(name, transport if thread else recording(transport, trace), nodes) as exchange:
-            exchange(x := torch.randn(n, generator=generator))
+            x = torch.randn(n, generator=generator)
+            exchange(x)
             again = partial(exchange, x.normal_(generator=generator))
             if thread:
                 again()
@@ -109,13 +111,13 @@ def _open(name: str, transport: Transport, nodes: list[int]) -> Iterator[Callabl
     codec, levels = SCHEMES[name]
     if name == GOSSIP:
         matrix = Schedule(ring(transport.size)).matrix(0)
-        with closing(
-            DenseMixer(transport, Ledger(), tuple([rank] for rank in range(transport.size)))
-        ) as mixer:
+        placement = tuple([rank] for rank in range(transport.size))
+        with closing(DenseMixer(transport, Ledger(), placement)) as mixer:
             yield lambda x: mixer.mix(x[None], matrix, 0)
         return
-    options: dict[str, Any] = (
-        {"dense": partial(HierarchicalAllreduce, nodes=nodes)} if type(codec) is Identity else {}
-    )
+
+    options: dict[str, Any] = {}
+    if type(codec) is Identity:
+        options["dense"] = partial(HierarchicalAllreduce, nodes=nodes)
     with closing(reduction(transport, codec, levels=levels, **options)) as reducer:
         yield reducer.allreduce

@@ -63,10 +63,9 @@ def config_for(ranks: int, samples: int, codec: str) -> dict[str, Any]:
 def measure(samples: int, turns: int, codecs: list[str]) -> dict[str, Any]:
     """Return (round, baseline) seconds for each codec, on the slower rank. Both ranks must call this."""
     with worker(threads=1) as (world, folder), closing(world.split(world.rank)) as solo:
-        own = _session(solo, samples, codecs[0], folder / "alone")
-        alone, independent = (
-            _timed(world, own, takes_part=takes_part) for takes_part in (world.rank == 0, True)
-        )
+        solo_session = _session(solo, samples, codecs[0], folder / "alone")
+        alone = _timed(world, solo_session, takes_part=world.rank == 0)
+        independent = _timed(world, solo_session, takes_part=True)
         results = {}
         for codec in codecs:
             together = _timed(world, _session(world, samples, codec, folder / codec), takes_part=True)
@@ -74,7 +73,7 @@ def measure(samples: int, turns: int, codecs: list[str]) -> dict[str, Any]:
         return {
             "alone": _paired_times(independent, alone, turns),
             "together": results,
-            "n": own.federation.model.n,
+            "n": solo_session.federation.model.n,
         }
 
 

@@ -79,7 +79,7 @@ class Curve:
     @property
     def anchor(self) -> RoundTime:
         """The largest job whose ranks had their own cores, or else the smallest job."""
-        return next((one for one in reversed(self.measured) if one.source == MEASURED), self.measured[0])
+        return next((time for time in reversed(self.measured) if time.source == MEASURED), self.measured[0])
 
     def add(self, point: Point, row: Row) -> RoundTime:
         """Append a measurement, and return its round."""
@@ -112,6 +112,7 @@ class Curve:
         except ConfigError as error:
             self.note = f"No prediction for {self.label}: {error}"
             return
+
         nodes = ranks_in_words(_ranks_per_node(anchor.point, anchor.row))
         bandwidth = machine.between.bandwidth
         link = f"the {bandwidth.source} link between them"
@@ -122,7 +123,8 @@ class Curve:
 
     def stored_prediction(self) -> str:
         """Return the prediction as JSON, with which a CSV file can be drawn without the configuration."""
-        return json.dumps([self.note, [[one.point.ranks, one.parts, one.nbytes] for one in self.predicted]])
+        rounds = [[time.point.ranks, time.parts, time.nbytes] for time in self.predicted]
+        return json.dumps([self.note, rounds])
 
     def load_prediction(self) -> None:
         """Take ``predicted`` and ``note`` from the CSV file, if it has them."""
@@ -138,7 +140,7 @@ def curves_of(rows: Sequence[Row]) -> list[Curve]:
     """Return the measured curves of a sweep's rows in its CSV file."""
     curves: dict[Point, Curve] = {}
     for row in sorted(rows, key=lambda row: int(row["ranks"])):
-        values: dict[str, Any] = {one.name: row[one.name] for one in fields(Point)}
+        values: dict[str, Any] = {column.name: row[column.name] for column in fields(Point)}
         point = Point(**values | {name: int(values[name]) for name in ("ranks", "parties", "params")})
         graph = "allreduce" if point.topology == NONE else f"gossip ({point.topology})"
         new = Curve(row.get("label") or f"{graph}, {point.codec}", point.scaling)
@@ -148,7 +150,8 @@ def curves_of(rows: Sequence[Row]) -> list[Curve]:
 
 def ranks_in_words(ranks: int) -> str:
     """Return "1 rank" or "1,024 ranks"."""
-    return f"{ranks:,} rank{'s' * (ranks != 1)}"
+    noun = "rank" if ranks == 1 else "ranks"
+    return f"{ranks:,} {noun}"
 
 
 def _links(row: Row) -> Machine:
@@ -176,10 +179,12 @@ def _continued(
         exchange, mean, most = _model(anchor, point, workload, machine)
         if mean < 1 and ranks > 2 * most_ranks:
             return
+
         kernels = encoding - party_encoding
-        kernels = (
-            kernels * exchange.encode / modelled.encode if modelled.encode else kernels + exchange.encode
-        )
+        if modelled.encode:
+            kernels = kernels * exchange.encode / modelled.encode
+        else:
+            kernels = kernels + exchange.encode
         # The mean rank waits until the rank with the most work has finished.
         busy = (computing + party_encoding) * mean / mean_load
         slowest = (computing + party_encoding + waiting) * most / most_load
@@ -211,6 +216,7 @@ def _model(
     needs_shapes = point.codec == "lowrank"
     job = workload_of(config.model_copy(update=changes), None if needs_shapes else n)
     round_ = next(forecast.rounds(machine, job, replicas, min(replicas, -(-point.ranks // per_node))))
+
     busiest: float = -(-job.cohort // replicas)  # Weak scaling has equal parties, which all train.
     if point.scaling == "strong" and (shares := anchor.row.get("busiest")):
         doubling = (point.ranks // anchor.point.ranks).bit_length() - 1

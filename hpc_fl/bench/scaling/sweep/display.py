@@ -64,23 +64,28 @@ def facts(curves: Sequence[Curve]) -> list[str]:
     if rates := sorted({time.point.link for time in times} - {NONE}):
         place = f"one machine, divided into virtual hosts with links of {' or '.join(rates)}"
     hardware = " and ".join(sorted({time.row["hardware"] for time in times if time.row.get("hardware")}))
-    found = [f"Measured on the {devices} of {place}{f' ({hardware})' * bool(hardware)}."]
+    if hardware:
+        place += f" ({hardware})"
+
+    sentences = [f"Measured on the {devices} of {place}."]
     rounds = int(largest.row["rounds"]) - 1
-    found.append(f"A measurement is the median of {rounds} rounds, and its thin line their range.")
-    return [*found, *dict.fromkeys(curve.note for curve in curves if curve.predicted)]
+    sentences.append(f"A measurement is the median of {rounds} rounds, and its thin line their range.")
+    return [*sentences, *dict.fromkeys(curve.note for curve in curves if curve.predicted)]
 
 
 def advice(curves: Sequence[Curve]) -> list[str]:
     """Return sentences for the console on how to improve the sweep. They do not belong in a figure."""
     times = [time for curve in curves for time in curve.measured]
-    found = [curve.advice if curve.predicted else curve.note for curve in curves]
+    sentences = [curve.advice if curve.predicted else curve.note for curve in curves]
     if any(time.source == SHARED_CORES for time in times):
-        found.append("Ranks on shared cores cannot show a speed-up, so the prediction ignores those jobs.")
+        sentences.append(
+            "Ranks on shared cores cannot show a speed-up, so the prediction ignores those jobs."
+        )
     if (noise := _noise(times)) > _TOLERATED_NOISE:
-        found.append(
+        sentences.append(
             f"Equal local training differed by up to {noise:.0%} between jobs; more turns= reduce that."
         )
-    return list(dict.fromkeys(filter(None, found)))
+    return list(dict.fromkeys(filter(None, sentences)))
 
 
 def _noise(times: Sequence[RoundTime]) -> float:
@@ -127,7 +132,9 @@ def draw(curves: Sequence[Curve], paths: Sequence[Path]) -> None:
     has_curves = any(curve.predicted or len(curve.measured) > 2 for curve in curves)
     with canvas.plotting(), rc_context({"pdf.fonttype": 42}):  # Publishers reject fonts of type 3.
         height = max(3.6, 0.6 * max(map(len, groups)))
-        figure = (_figure_of_curves if has_curves else _figure_of_bars)(groups, height)
+        make_figure = _figure_of_curves if has_curves else _figure_of_bars
+        figure = make_figure(groups, height)
+
         sizes = " or ".join(f"{n:,}" for n in sorted({int(curve.anchor.row["n"]) for curve in curves}))
         model = f"{curves[0].anchor.row.get('name') or 'Training'}, {sizes} parameters."
         columns = round(_CHARACTERS_PER_INCH * figure.get_figwidth())
@@ -160,6 +167,7 @@ def _figure_of_curves(groups: Sequence[Sequence[Curve]], height: float) -> Figur
         _draw_speed_up(speed_up, group, styles)
         _draw_efficiency(efficiency, group, styles)
         _draw_parts(parts, group, "Time of a round")
+
     grey = {"color": canvas.INK, "marker": "o"}
     keys: dict[str, Style] = {**styles, MEASURED: grey, "predicted": {**grey, **_PREDICTED}, "ideal": _IDEAL}
     if not any(curve.predicted for curve in curves):
@@ -183,13 +191,11 @@ def _workload_title(curves: Sequence[Curve]) -> str:
 
 def _draw_speed_up(axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style]) -> None:
     ranks = _draw_curves(axis, curves, styles, Curve.speed_up)
-    is_weak = curves[0].scaling == "weak"
+    quantity = "scaled speed-up" if curves[0].scaling == "weak" else "speed-up"
     for first in {curve.measured[0].point.ranks for curve in curves}:
         axis.plot([first, ranks[-1]], [1, ranks[-1] / first], **_IDEAL)
-    axis.set(
-        title=_workload_title(curves),
-        ylabel=f"{'scaled ' * is_weak}speed-up over {' or '.join(sorted({one.baseline for one in curves}))}",
-    )
+    baselines = " or ".join(sorted({curve.baseline for curve in curves}))
+    axis.set(title=_workload_title(curves), ylabel=f"{quantity} over {baselines}")
     axis.set_yscale("log", base=2)
     axis.yaxis.set_major_formatter("{x:g}")
 
@@ -209,16 +215,16 @@ def _draw_curves(
 ) -> list[int]:
     """Plot a value against the ranks, shade the range that is only predicted, and return all rank counts."""
     for curve in curves:
-        own, shared = (
-            [one for one in curve.measured if one.source == how] for how in (MEASURED, SHARED_CORES)
-        )
+        on_own_cores = [time for time in curve.measured if time.source == MEASURED]
+        on_shared_cores = [time for time in curve.measured if time.source == SHARED_CORES]
         continued = [curve.anchor, *curve.predicted] if curve.predicted else []
-        for times, style in ((continued, _PREDICTED), (own, _MEASURED), (shared, _SHARED)):
-            points = [one.point.ranks for one in times], [value(curve, one) for one in times]
+        for times, style in ((continued, _PREDICTED), (on_own_cores, _MEASURED), (on_shared_cores, _SHARED)):
+            points = [time.point.ranks for time in times], [value(curve, time) for time in times]
             axis.plot(*points, **{**styles[curve.label], **style})
-        for one in curve.measured:  # Both values are inversely proportional to the round's time.
-            high, low = (value(curve, one) * one.seconds / seconds for seconds in one.extremes)
-            axis.vlines(one.point.ranks, high, low, color=styles[curve.label]["color"], linewidth=1)
+        for time in curve.measured:  # Both values are inversely proportional to the round's time.
+            high, low = (value(curve, time) * time.seconds / seconds for seconds in time.extremes)
+            axis.vlines(time.point.ranks, high, low, color=styles[curve.label]["color"], linewidth=1)
+
     ranks = sorted({time.point.ranks for curve in curves for time in (*curve.measured, *curve.predicted)})
     if (measured := max(curve.measured[-1].point.ranks for curve in curves)) < ranks[-1]:
         axis.axvspan(measured, ranks[-1], color="#F1F3F5", zorder=0)
@@ -246,16 +252,23 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve], title: str) -> None:
     scale, unit = (1e3, "ms") if longest < 2 else (1.0, "s")
     for index, (height, time) in enumerate(bars):
         is_predicted = time.source not in (MEASURED, SHARED_CORES)
-        widths = [scale * one for one in time.parts]
+        widths = [scale * part for part in time.parts]
         starts = [sum(widths[:before]) for before in range(len(widths))]
         look: Style = {"hatch": "////", "edgecolor": "white", "linewidth": 0} if is_predicted else {}
         labels = list(PARTS) if index == 0 else None
         axis.barh([height] * len(PARTS), widths, 0.36, starts, color=_PART_COLOURS, label=labels, **look)
-        remark = ", predicted" if is_predicted else ", shared cores" * (time.source == SHARED_CORES)
+
+        if is_predicted:
+            remark = ", predicted"
+        elif time.source == SHARED_CORES:
+            remark = ", shared cores"
+        else:
+            remark = ""
         text = f" {ranks_in_words(time.point.ranks)}{remark}"
-        least, most = (time.seconds,) * 2 if is_predicted else time.extremes
+        least, most = (time.seconds, time.seconds) if is_predicted else time.extremes
         axis.hlines(height, scale * least, scale * most, color="black", linewidth=1)
         axis.text(scale * most, height, text, va="center", fontsize="x-small")
+
     axis.set_yticks(range(len(curves)), [textwrap.fill(curve.label, 26) for curve in curves])
     axis.set(title=title, xlabel=f"{unit} per round", xlim=(0, 1.45 * scale * longest))
     axis.invert_yaxis()

@@ -92,16 +92,21 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         session.federation.begin()
         timings = [_time_round(session, transport, clock) for _ in range(rounds)][1:]
         memory = max_over_ranks(transport, resident()["VmHWM"] - before)
+
     hosts = len(set(host_names(transport)))
     links = measure_links(transport)
     learned = _seconds_to(accuracy, Session(config, transport, run_dir=folder / "again")) if accuracy else nan
     if transport.rank:
         return {}
+
     timings.sort(key=lambda parts: parts["seconds"])
     records = read_jsonl(folder / "run" / "metrics.jsonl")[1:]
-    work = [sizes[record["cohort"]] for record in records if record["cohort"]]
+    cohort_sizes = [sizes[record["cohort"]] for record in records if record["cohort"]]
     replicas = transport.size // config.parallel.party_ranks
     doubled = [loads.on(replicas << doubling) for doubling in range(DOUBLINGS + 1)]
+    largest_party = 0.0
+    if not config.training.steps:
+        largest_party = median(samples.max() / samples.sum() for samples in cohort_sizes)
     return {
         "hosts": hosts,
         "device": device,
@@ -114,7 +119,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         "memory": memory / n,
         "learned": learned,
         **{phase: median(record["seconds"][phase] for record in records) for phase in PHASES},
-        "largest_party": 0.0 if config.training.steps else median(one.max() / one.sum() for one in work),
+        "largest_party": largest_party,
         "busiest": json.dumps([load.busiest / load.total if load.total else 1.0 for load in doubled]),
         "links": links.model_dump_json(include={"places", "between", "within", "kernels"}),
     }
@@ -125,14 +130,14 @@ def _time_round(session: Session, transport: Transport, clock: RoundClock) -> di
     transport.barrier()
     began = time.perf_counter()
     cohort, mixed = session.federation.train_round()
-    own = np.array([time.perf_counter() - began, *clock.read()])
+    local_seconds = np.array([time.perf_counter() - began, *clock.read()])
     by_rank = np.zeros((transport.size, 3))
     if mixed.left_out:  # Their updates are neither encoded nor sent, so the round would look too fast.
         raise ConfigError(
             f"training diverged: {len(mixed.left_out)} of {len(cohort)} parties have updates that are not "
             "finite; lower training.optimizer.lr"
         )
-    transport.allgather(own, by_rank)
+    transport.allgather(local_seconds, by_rank)
     session.federation.report(cohort, mixed, None)
     parts = divide_round(by_rank)
     return {"seconds": sum(parts.values()), **parts}

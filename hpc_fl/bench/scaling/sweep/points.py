@@ -34,10 +34,10 @@ def plan_series(opts: BenchmarkOptions, workload: SweepWorkload) -> tuple[SweepW
     workload = replace(workload, threads=_given_threads() or max(1, available_cores() // ranks[-1]))
     combinations = _combinations(opts, workload, ranks[-1])
     series = list[Series]()
-    for one in combinations:
-        wanted = [replace(one, ranks=count) for count in ranks]
+    for combination in combinations:
+        wanted = [replace(combination, ranks=count) for count in ranks]
         if points := _valid_points(workload, wanted, allow_idle="ranks" in opts.given):
-            series.append((_label(one, workload.config(points[-1]), combinations), points))
+            series.append((_label(combination, workload.config(points[-1]), combinations), points))
     if not series:
         raise ConfigError("case=sweep: none of these combinations can run, see above")
     _require_effects(opts, workload, [points[-1] for _, points in series])
@@ -74,6 +74,7 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
     strong = opts.numbers("total") or (per_rank if "parties" in opts.given else (total,))
     parties = {"strong": strong, "weak": per_rank}
     sizes = opts.numbers("params") if workload.is_built_in and not workload.sets("model.hidden") else (0,)
+
     graph = "ring" if base.exchange.topology is None else base.exchange.topology.name
     defaults = {"codec": [*_CODECS, short_name(base.exchange.codec)], "topology": [NONE, graph]}
     topologies, codecs, collectives, links = (
@@ -84,12 +85,12 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
         netns.bits_per_second(link)  # Raises for an invalid rate.
         if link != NONE and (reason := netns.unavailable_reason(link)):
             raise ConfigError(f"link: {reason}")
-    points = (
-        Point(scaling, most_ranks, count, size, codec, collective, topology, link)
-        for scaling in opts.names("scaling", parties)
-        for count, size, link in product(parties[scaling], sizes, links)
-        for topology, codec, collective in product(topologies, codecs, collectives)
-    )
+
+    points = []
+    for scaling in opts.names("scaling", parties):
+        for count, size, link in product(parties[scaling], sizes, links):
+            for topology, codec, collective in product(topologies, codecs, collectives):
+                points.append(Point(scaling, most_ranks, count, size, codec, collective, topology, link))
     return list(dict.fromkeys(points))
 
 
@@ -118,7 +119,9 @@ def _label(point: Point, config: Config, combinations: Sequence[Point]) -> str:
     if ratio := getattr(exchange.codec, "ratio", None):
         codec += f" {100 * ratio:g}%"
     words = ["allreduce" if point.topology == NONE else f"gossip ({point.topology})", codec]
-    words += ["two levels"] if exchange.levels == 2 else []
+    if exchange.levels == 2:
+        words.append("two levels")
+
     details = {
         "collective": f"by {point.collective}",
         "parties": f"{point.parties} parties{' per rank' if point.scaling == 'weak' else ''}",
@@ -139,11 +142,13 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
     exchange = workload.base.exchange
     graph = NONE if exchange.topology is None else exchange.topology.name
     lacks_codec = lacks("codec", exchange.codec.name) and lacks("codec", short_name(exchange.codec))
-    only_weak = lacks("scaling", "strong"), "without scaling=strong"
+    only_weak = lacks("scaling", "strong")
+    needs_strong = "without scaling=strong"
+    # For each key, whether it has no effect, and why.
     conditions = {
-        "total": only_weak,
-        "partition": (only_weak[0] and workload.base.partition.name != "sample", only_weak[1]),
-        "cohort": only_weak,
+        "total": (only_weak, needs_strong),
+        "partition": (only_weak and workload.base.partition.name != "sample", needs_strong),
+        "cohort": (only_weak, needs_strong),
         "parties": (lacks("scaling", "weak") and bool(opts["total"]), "on strong scaling, which has total"),
         "params": (not points[0].params, "on a model that you have configured"),
         "exchange.codec": (lacks_codec, "unless the option codec lists it"),

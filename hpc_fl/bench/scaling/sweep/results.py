@@ -71,8 +71,10 @@ class SweepResults:
         if (row := self.find(asked)) is None:
             self._rows.append(row := {})
         row.update(self._line(asked, results))
+
         text = io.StringIO()
-        writer = csv.DictWriter(text, list(dict.fromkeys(key for one in self._rows for key in one)))
+        columns = list(dict.fromkeys(key for stored in self._rows for key in stored))
+        writer = csv.DictWriter(text, columns)
         writer.writeheader()
         writer.writerows(self._rows)
         try:

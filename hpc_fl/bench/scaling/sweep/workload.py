@@ -99,6 +99,7 @@ class SweepWorkload:
         for key in settings:
             if any(f"{key}.".startswith(f"{unmeasured}.") for unmeasured in _UNMEASURED):
                 raise ConfigError(f"{key}: has no effect, as the sweep times only ordinary rounds; remove it")
+
         overrides = [parse_override(f"{key}={text}") for key, text in settings.items()]
         tree, origin = overridden(tree, overrides, _validated)
         for warning in origin.warnings:
@@ -131,6 +132,8 @@ class SweepWorkload:
         tree = self._tree_of(point)
         with suppress(ConfigError):
             return _validated(tree | {"exchange": self.scheme | tree["exchange"]}), {}
+
+        # Some key does not suit the point, so the keys are tried one by one.
         config = _validated(tree)
         rejected = {}
         for key, value in self.scheme.items():
@@ -149,6 +152,7 @@ class SweepWorkload:
             tree["parties"] *= point.ranks // self.base.parallel.party_ranks
             tree |= {"partition": {"name": "sample", "size": self._party_samples}, "cohort": "all"}
         if point.params:
+            # params = (features + 1 + classes) * hidden + classes
             hidden = max(1, round((point.params - _CLASSES) / (_FEATURES + 1 + _CLASSES)))
             set_key(tree, ["model", "hidden"], [hidden])
         set_key(tree, ["comm", "threads"], self.base.comm.threads or self.threads)
