@@ -72,6 +72,7 @@ def from_arrays(
     groups_test = None if groups_test is None else _as_numpy(name, "groups_test", groups_test)
     train = ArraySource(x, y, groups)
     test = ArraySource(x_test, y_test, groups_test)
+
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
     if y.dtype.kind == "f":
@@ -87,6 +88,7 @@ def from_arrays(
                 f"and 1 (without classes), and masks or tokens have a label for each position of x {x.shape}"
             )
         return Dataset(name, train, test, classes)
+
     provenance = AS_GIVEN
     if classes is None:
         in_test_set = _classes_in(x_test, y_test)
@@ -98,7 +100,8 @@ def from_arrays(
 
 
 def _classes_in(x: Array, y: Array) -> int:
-    return 1 + max(int(part.max(initial=0)) for part in ((y, x) if y.ndim > 1 else (y,)))
+    parts = (y, x) if y.ndim > 1 else (y,)  # The vocabulary of tokens must also cover the inputs.
+    return 1 + max(int(part.max(initial=0)) for part in parts)
 
 
 def function(fn: Callable[..., Any], args: Mapping[str, Any]) -> Dataset | LocalData:
@@ -129,16 +132,16 @@ def as_run_data(given: Any, name: str, origin: str = "dataset: got") -> Dataset 
         return given
     if not isinstance(given, Mapping) or unwrapped_advice(given):
         return _as_dataset(name, given, origin.format(name))
-    sets = {
-        str(party): _as_dataset(str(party), one, f"party {party}: {origin.format(name)}")
-        for party, one in given.items()
+
+    datasets = {
+        str(party): _as_dataset(str(party), party_data, f"party {party}: {origin.format(name)}")
+        for party, party_data in given.items()
     }
-    parties = {party: LocalParty(one.train, one.test) for party, one in sets.items()}
-    classes = max((one.classes for one in sets.values() if one.classes), default=None)
-    provenance = Provenance.combined(one.provenance for one in sets.values())
-    loading = max(
-        (one.loading for one in sets.values()), key=lambda one: one.workers, default=DEFAULT_LOADING
-    )
+    parties = {party: LocalParty(dataset.train, dataset.test) for party, dataset in datasets.items()}
+    classes = max((dataset.classes for dataset in datasets.values() if dataset.classes), default=None)
+    provenance = Provenance.combined(dataset.provenance for dataset in datasets.values())
+    loader_options = (dataset.loading for dataset in datasets.values())
+    loading = max(loader_options, key=lambda one: one.workers, default=DEFAULT_LOADING)
     return LocalData(name, parties, classes, provenance=provenance, loading=loading)
 
 

@@ -81,8 +81,9 @@ class Batch:
     def host_targets(self) -> Tensor:
         """Return the targets on the CPU. This waits for a GPU only if they were made or changed there."""
         assert self.targets is not None, "the batch has no targets"
-        known = self.host_copy
-        return known.read() if known is not None and known.matches(self.targets) else self.targets.cpu()
+        if self.host_copy is not None and self.host_copy.matches(self.targets):
+            return self.host_copy.read()
+        return self.targets.cpu()
 
     def with_host_targets(self, read: Callable[[], Tensor]) -> Batch:
         """Return the batch with ``read`` as the source of :meth:`host_targets`, if these are on a GPU."""
@@ -135,8 +136,8 @@ class Batch:
         parts = min(parts, self.rows)
         if parts <= 1:
             return [self]
-        whole, rest = divmod(self.rows, parts)
-        starts = [part * whole + min(part, rest) for part in range(parts + 1)]
+        rows_per_part, remainder = divmod(self.rows, parts)
+        starts = [part * rows_per_part + min(part, remainder) for part in range(parts + 1)]
         return [replace(self, size=self.rows).narrow(start, stop) for start, stop in pairwise(starts)]
 
     def narrow(self, start: int, stop: int) -> Batch:
@@ -201,28 +202,29 @@ def _of_tensors(collated: Any, size: int, target_key: str | None) -> Batch:
             f"a batch is a {type(collated).__name__}: collate_fn must return a tuple (inputs, ..., targets), "
             "a dictionary, a tensor, or an object with a method to(device)"
         )
-    found = None
+
+    matched_key = None
     if targets is None and isinstance(inputs, dict):
-        found = next((name for name in (*TARGET_KEYS, target_key) if name in inputs), None)
-        targets = None if found is None else inputs.pop(found)
+        matched_key = next((name for name in (*TARGET_KEYS, target_key) if name in inputs), None)
+        targets = None if matched_key is None else inputs.pop(matched_key)
     if targets is None:
         return Batch(inputs, None, size)
+
     if _is_structured(targets, size):
-        if isinstance(
-            inputs, tuple
-        ):  # tuple(zip(*samples)) gives tuples, which would not be divided by sample.
-            inputs = tuple(_per_sample_list(one, size) for one in inputs)
-        return Batch(Labelled(inputs, _per_sample_list(targets, size)), None, size, found)
+        # tuple(zip(*samples)) gives tuples, which would not be divided by sample.
+        if isinstance(inputs, tuple):
+            inputs = tuple(_per_sample_list(argument, size) for argument in inputs)
+        return Batch(Labelled(inputs, _per_sample_list(targets, size)), None, size, matched_key)
     converted = _as_targets(targets, size)
-    return Batch(inputs, converted, size, found, converted.dim() != targets.dim())
+    return Batch(inputs, converted, size, matched_key, flat_targets=converted.dim() != targets.dim())
 
 
 def _of_object(collated: Any, size: int, target_key: str | None) -> Batch:
     for name in filter(None, (*TARGET_KEYS, target_key)):
         if isinstance(targets := getattr(collated, name, None), Tensor) and not targets.is_complex():
             converted = _as_targets(targets, size)
-            return Batch((collated,), converted, size, name, converted.dim() != targets.dim())
-    return Batch((collated,), None, size, "")
+            return Batch((collated,), converted, size, name, flat_targets=converted.dim() != targets.dim())
+    return Batch((collated,), targets=None, size=size, target_key="")
 
 
 def _is_movable(value: Any) -> bool:
@@ -232,14 +234,15 @@ def _is_movable(value: Any) -> bool:
 def _moved(value: Any, device: torch.device | str) -> Any:
     """Call ``to`` on a copy: PyG moves in place, and a collate_fn may return the data set's own object."""
     value = copy(value)
-    return value if (moved := value.to(device)) is None else moved
+    moved = value.to(device)
+    return value if moved is None else moved
 
 
 def _is_structured(targets: Any, size: int) -> bool:
     """Return whether targets are a dictionary, or a list that is more than a number or text per sample."""
     if isinstance(targets, tuple | list):
-        holds_more = any(isinstance(one, Tensor | dict | list | tuple) for one in targets)
-        return holds_more and (len(targets) == size or all(isinstance(one, Tensor) for one in targets))
+        holds_more = any(isinstance(item, Tensor | dict | list | tuple) for item in targets)
+        return holds_more and (len(targets) == size or all(isinstance(item, Tensor) for item in targets))
     return isinstance(targets, dict)
 
 
@@ -249,9 +252,9 @@ def _per_sample_list(value: Any, size: int) -> Any:
 
 def _as_targets(targets: Any, size: int) -> Tensor:
     if not isinstance(targets, Tensor) or not targets.dim():
-        found = f"of shape {tuple(targets.shape)}" if isinstance(targets, Tensor) else f"{targets!r:.60}"
+        described = f"of shape {tuple(targets.shape)}" if isinstance(targets, Tensor) else f"{targets!r:.60}"
         raise DataError(
-            f"the targets of a batch of {size} samples are {found}: they must be one tensor with at "
+            f"the targets of a batch of {size} samples are {described}: they must be one tensor with at "
             "least one dimension, and come last in a tuple. Number the classes 0, 1, 2, ..."
         )
     if targets.is_complex():

@@ -58,6 +58,7 @@ def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
     marked = next((name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "")
     if not marked and b"\0" in start:
         marked = "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
+
     encoding = marked or "utf-8"
     decoder = getincrementaldecoder(encoding)()
     quotes = False
@@ -86,7 +87,7 @@ def _guess_code_page(path: Path, sample: bytes) -> str:
         return _WESTERN
     from charset_normalizer import from_bytes
 
-    found = from_bytes(sample, cp_isolation=_OTHER_CODE_PAGES).best()
-    if found is None:
+    best_match = from_bytes(sample, cp_isolation=_OTHER_CODE_PAGES).best()
+    if best_match is None:
         raise DataError(f"{path} is not text in a known encoding: save it as CSV in UTF-8")
-    return found.encoding
+    return best_match.encoding

@@ -63,17 +63,18 @@ def content(source: Source, which: str) -> Fingerprint:
 
     Rows with random augmentation are compared under a fixed seed, or not at all if that does not fix them.
     """
-    found: dict[str, Any] = {
+    entries: dict[str, Any] = {
         f"checksum of the {which} labels": checksum(source.labels),
         f"checksum of the {which} groups": checksum(source.groups),
     }
     rows = _some_rows(source)
-    fixed = _repeats(source, rows, seed=1)
+    is_fixed = _repeats(source, rows, seed=1)
     for part, name in enumerate("xy"):
-        found[f"mean squares of {name} in some {which} samples"] = _mean_squares(rows[part]) if fixed else ANY
-    if not fixed and _repeats(source, rows, seed=0):
-        found[f"mean squares of x in some augmented {which} samples"] = _mean_squares(rows[0])
-    return found
+        mean_squares = _mean_squares(rows[part]) if is_fixed else ANY
+        entries[f"mean squares of {name} in some {which} samples"] = mean_squares
+    if not is_fixed and _repeats(source, rows, seed=0):
+        entries[f"mean squares of x in some augmented {which} samples"] = _mean_squares(rows[0])
+    return entries
 
 
 def rounded_content(source: Source) -> Fingerprint:
@@ -106,14 +107,15 @@ def disagreement(facts: Mapping[str, Fingerprint]) -> str:
     ``facts`` maps each owner, such as "rank 3", to its fingerprint. Entries that are missing or ``ANY``
     are not compared.
     """
-    for key in dict.fromkeys(key for found in facts.values() for key in found):
-        values = {who: found[key] for who, found in facts.items() if found.get(key, ANY) != ANY}
+    for key in dict.fromkeys(key for entries in facts.values() for key in entries):
+        values = {owner: entries[key] for owner, entries in facts.items() if entries.get(key, ANY) != ANY}
         first = next(iter(values.values()), None)
         if not all(_same(first, value) for value in values.values()):
-            found: dict[str, str] = {}
-            for who, value in values.items():
-                found.setdefault(_format_value(value), who)  # each value once, with the first who has it
-            return f"{key}: {few([f'{text} at {who}' for text, who in found.items()], 4)}"
+            first_owner_by_text: dict[str, str] = {}
+            for owner, value in values.items():
+                first_owner_by_text.setdefault(_format_value(value), owner)
+            variants = [f"{text} at {owner}" for text, owner in first_owner_by_text.items()]
+            return f"{key}: {few(variants, 4)}"
     return ""
 
 
@@ -135,7 +137,8 @@ def _some_rows(source: Source, seed: int = 0) -> tuple[Array, ...]:
         return tuple(tensor.numpy().copy() for tensor in batch.tensors())
     # Collated tensors need not have a row per sample, so the whole batch counts as one row.
     parts = [np.zeros(1), *(tensor.detach().cpu().double().numpy().ravel() for tensor in batch.tensors())]
-    return np.concatenate(parts)[None], parts[0 if batch.targets is None else -1][None]
+    targets = parts[0] if batch.targets is None else parts[-1]
+    return np.concatenate(parts)[None], targets[None]
 
 
 def _repeats(source: Source, rows: tuple[Array, ...], *, seed: int) -> bool:

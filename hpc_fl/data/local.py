@@ -210,16 +210,17 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
     held_out = [party.held_out for party in parties if party.held_out is not None]
     if made.test is None and not held_out:
         raise DataError(f"{made.name}: no held-out samples to measure the model on. Give a test set.")
+
     train = ConcatSource([party.train for party in parties], apart=True)
     owners = [number for number, party in enumerate(parties) if party.held_out is not None]
-    own = ConcatSource(held_out, groups=owners) if held_out else None
+    party_test = ConcatSource(held_out, groups=owners) if held_out else None
     test = made.test or ConcatSource(held_out)
     return Dataset(
         made.name,
         train,
         test,
         made.classes,
-        party_test=own,
+        party_test=party_test,
         provenance=made.provenance,
         loading=made.loading,
         group_names=tuple(made.parties),
@@ -235,16 +236,17 @@ def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
     Raises:
         DataError: If two parties differ. The message names them and the difference.
     """
-    first, wanted = next(iter(columns.items()), ("", ()))
-    for name, found in columns.items():
-        if [*map(normalise_name, found)] != [*map(normalise_name, wanted)]:
-            missing = _names_not_in(wanted, found)
-            more = _names_not_in(found, wanted)
-            what = " and ".join(
-                filter(None, (missing and f"lacks {missing}", more and f"has {more} besides"))
-            )
+    first, expected = next(iter(columns.items()), ("", ()))
+    for name, actual in columns.items():
+        if [*map(normalise_name, actual)] != [*map(normalise_name, expected)]:
+            differences = []
+            if missing := _names_not_in(expected, actual):
+                differences.append(f"lacks {missing}")
+            if extra := _names_not_in(actual, expected):
+                differences.append(f"has {extra} besides")
+            difference = " and ".join(differences) or "has them in another order"
             raise DataError(
-                f"the columns of {name} are not those of {first}: it {what or 'has them in another order'}; "
+                f"the columns of {name} are not those of {first}: it {difference}; "
                 "name those to learn from, in one order for all, in data.features"
             )
 
@@ -280,12 +282,10 @@ def label_offset_warnings(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...
     Returns:
         A tuple with one warning, or an empty tuple.
     """
-    top = max((found[-1] for found in labels.values() if found), default=0)
-    from_0, from_1 = (
-        [name for name, found in labels.items() if [*found] == [*numbers]]
-        for numbers in (range(top), range(1, top + 1))
-    )
-    if top < 2 or not from_0 or not from_1 or any({0, top} <= {*found} for found in labels.values()):
+    top = max((classes[-1] for classes in labels.values() if classes), default=0)
+    from_0 = [name for name, classes in labels.items() if [*classes] == [*range(top)]]
+    from_1 = [name for name, classes in labels.items() if [*classes] == [*range(1, top + 1)]]
+    if top < 2 or not from_0 or not from_1 or any({0, top} <= {*classes} for classes in labels.values()):
         return ()
     return (label_offset_warning(top, few(from_0, 4), few(from_1, 4)),)
 

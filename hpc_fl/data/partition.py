@@ -52,7 +52,7 @@ def shuffle(source: Source, parties: int, *, rng: np.random.Generator) -> Partit
     Raises:
         DataError: If there are more parties than samples.
     """
-    _check_enough_samples(source, parties, 1)
+    _check_enough_samples(source, parties, least=1)
     return Partition(_split_evenly(rng.permutation(len(source)), parties))
 
 
@@ -68,7 +68,7 @@ def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int)
     Raises:
         DataError: If ``parties`` or ``size`` is below 1.
     """
-    _check_enough_samples(source, 1, 1)
+    _check_enough_samples(source, parties=1, least=1)
     _check_parties(parties)
     if size < 1:
         raise DataError(f"size={size}: a party draws at least 1 sample")
@@ -103,7 +103,8 @@ def dirichlet(
     labels = _require_labels(source, "dirichlet")
     _check_enough_samples(source, parties, min_samples)
     _check_positive("alpha", alpha)
-    dealt: list[list[Int64Array]] = [[] for _ in range(parties)]
+
+    parts_by_party: list[list[Int64Array]] = [[] for _ in range(parties)]
     sizes = np.zeros(parties, np.int64)
     for label in np.unique(labels):
         rows = rng.permutation(np.flatnonzero(labels == label))
@@ -111,9 +112,11 @@ def dirichlet(
         has_room = sizes < (len(labels) / parties if balanced else np.inf)
         counts[has_room] = apportion(rng.dirichlet(np.full(has_room.sum(), alpha)), len(rows))
         sizes += counts
-        for party, part in zip(dealt, np.split(rows, np.cumsum(counts)[:-1]), strict=True):
-            party.append(part)
-    return _partition(_top_up([rng.permutation(np.concatenate(party)) for party in dealt], min_samples))
+        for parts, part in zip(parts_by_party, np.split(rows, np.cumsum(counts)[:-1]), strict=True):
+            parts.append(part)
+
+    rows_by_party = [rng.permutation(np.concatenate(parts)) for parts in parts_by_party]
+    return _partition(_top_up(rows_by_party, min_samples))
 
 
 def shards(source: Source, parties: int, *, rng: np.random.Generator, labels_per_party: int = 2) -> Partition:
@@ -141,11 +144,12 @@ def shards(source: Source, parties: int, *, rng: np.random.Generator, labels_per
             f"{parties} parties of labels_per_party={labels_per_party} hold at most {total} labels, "
             f"the data {len(classes)}: use labels_per_party={-(-len(classes) // parties)} or more parties"
         )
-    pieces: list[Int64Array] = []
+
+    shard_rows: list[Int64Array] = []
     for label, count in zip(classes, _shards_per_label(sizes, total), strict=True):
-        pieces.extend(np.array_split(rng.permutation(np.flatnonzero(labels == label)), count))
-    dealt = rng.permutation(total).reshape(parties, labels_per_party)
-    return _partition([np.concatenate([pieces[shard] for shard in mine]) for mine in dealt])
+        shard_rows.extend(np.array_split(rng.permutation(np.flatnonzero(labels == label)), count))
+    shard_ids_by_party = rng.permutation(total).reshape(parties, labels_per_party)
+    return _partition([np.concatenate([shard_rows[shard] for shard in ids]) for ids in shard_ids_by_party])
 
 
 def quantity(
@@ -199,23 +203,28 @@ def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partit
         raise DataError(
             "natural needs a group for each sample, but this source has none: use shuffle or dirichlet"
         )
-    _, member, sizes = np.unique(source.groups, return_inverse=True, return_counts=True)
+    _, group_of_row, sizes = np.unique(source.groups, return_inverse=True, return_counts=True)
     if len(sizes) < parties:
         raise DataError(
             f"{parties} parties, but the data have {len(sizes)} groups: use at most {len(sizes)} parties"
         )
+
+    # The largest groups come first, and each goes to the party with the fewest samples so far.
     order = rng.permutation(len(sizes))
     order = order[np.argsort(-sizes[order], kind="stable")]
-    owners = [(0, party) for party in range(parties)]
+    load_heap = [(0, party) for party in range(parties)]
     owner = np.empty(len(sizes), np.int64)
     for group in order.tolist():
-        load, party = owners[0]
+        load, party = load_heap[0]
         owner[group] = party
-        heapreplace(owners, (load + int(sizes[group]), party))
-    _, first, numbered = np.unique(owner, return_index=True, return_inverse=True)
-    renamed = np.argsort(np.argsort(first))[numbered]
-    owner = renamed[member]
-    return Partition(SlicedRows.of(np.argsort(owner, kind="stable"), np.bincount(owner, minlength=parties)))
+        heapreplace(load_heap, (load + int(sizes[group]), party))
+
+    # Renumber the parties by their lowest group.
+    _, lowest_group, owner_index = np.unique(owner, return_index=True, return_inverse=True)
+    party_of_group = np.argsort(np.argsort(lowest_group))[owner_index]
+    party_of_row = party_of_group[group_of_row]
+    rows = np.argsort(party_of_row, kind="stable")
+    return Partition(SlicedRows.of(rows, np.bincount(party_of_row, minlength=parties)))
 
 
 def features(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
@@ -232,13 +241,16 @@ def features(source: Source, parties: int, *, rng: np.random.Generator) -> Parti
     Raises:
         DataError: If there are fewer features than parties.
     """
-    _check_enough_samples(source, 1, 1)
+    _check_enough_samples(source, parties=1, least=1)
     _check_parties(parties)
     width = prod(source.shape)
     if width < parties:
         raise DataError(f"{parties} parties, but a sample has {width} features: use at most {width} parties")
-    everything = np.arange(len(source)), np.zeros(parties, np.int64), np.full(parties, len(source))
-    return Partition(SlicedRows(*everything), _split_evenly(rng.permutation(width), parties))
+
+    all_rows = SlicedRows(
+        order=np.arange(len(source)), starts=np.zeros(parties, np.int64), sizes=np.full(parties, len(source))
+    )
+    return Partition(all_rows, _split_evenly(rng.permutation(width), parties))
 
 
 vertical = features
@@ -268,7 +280,10 @@ def stratified_split(labels: Int64Array, holdout: int) -> tuple[Int64Array, Int6
     counts = np.bincount(labels)
     wanted = apportion(counts.astype(np.float64), holdout)
     test = np.concatenate(
-        [rng.permutation(np.flatnonzero(labels == c))[:k] for c, k in enumerate(wanted.tolist())]
+        [
+            rng.permutation(np.flatnonzero(labels == label))[:count]
+            for label, count in enumerate(wanted.tolist())
+        ]
     )
     held = np.zeros(len(labels), bool)
     held[test] = True
@@ -302,6 +317,7 @@ def _top_up(rows: list[Int64Array], least: int) -> list[Int64Array]:
 def _shards_per_label(sizes: Int64Array, total: int) -> list[int]:
     """Divide ``total`` shards among labels, at least one each, by the D'Hondt method."""
     shares = [1] * len(sizes)
+    # A heap by the negated shard size that each label would have with one more shard.
     largest = [(-int(size) / 2, label) for label, size in enumerate(sizes)]
     heapify(largest)
     for _ in range(total - len(sizes)):

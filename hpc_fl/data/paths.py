@@ -9,11 +9,11 @@ from hpc_fl.errors import DataError
 
 def matching_files(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
     """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
-    own = _glob("train", train)
-    shared = [] if test is None else _glob("test", test)
-    if both := set(own) & set(shared):
+    train_files = _glob("train", train)
+    test_files = [] if test is None else _glob("test", test)
+    if both := set(train_files) & set(test_files):
         raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
-    return own, shared
+    return train_files, test_files
 
 
 def _glob(key: str, pattern: str) -> list[Path]:

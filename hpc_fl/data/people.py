@@ -58,7 +58,8 @@ def people_per_value(values: Array, people: Int64Array | None) -> tuple[Array, I
         order = np.lexsort((people, values))
         values = values[order]
         people = people[order]
-        values = values[np.append(True, (values[1:] != values[:-1]) | (people[1:] != people[:-1]))]
+        is_new_pair = np.append(True, (values[1:] != values[:-1]) | (people[1:] != people[:-1]))
+        values = values[is_new_pair]
     return np.unique(values, return_counts=True)
 
 
@@ -81,10 +82,12 @@ class RunPeople:
         cls, train: Mapping[int, Source | None], judged: Mapping[int, Source | None], test: Source | None
     ) -> RunPeople:
         """Collect the people of the hosted parties' sources, given by party id, and of the test set."""
-        of_train, of_judged = (
-            {party: people for party, one in sources.items() if (people := known_people(one)) is not None}
-            for sources in (train, judged)
-        )
+        of_train = {
+            party: people for party, source in train.items() if (people := known_people(source)) is not None
+        }
+        of_judged = {
+            party: people for party, source in judged.items() if (people := known_people(source)) is not None
+        }
         return cls(of_train, of_judged, known_people(test))
 
     @property
@@ -102,7 +105,7 @@ class RunPeople:
 
     def test(self, rows: int) -> Int64Array:
         """Return the person of each of the ``rows`` samples of the shared test set."""
-        return _or_one_per_row(self.of_test, 0, rows)
+        return _or_one_per_row(self.of_test, party_id=0, rows=rows)
 
 
 def _or_one_per_row(people: Int64Array | None, party_id: int, rows: int) -> Int64Array:

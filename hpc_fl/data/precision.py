@@ -114,6 +114,7 @@ def _is_blurred(values: Tensor) -> bool:
         return False
     if not values.dim() or not values.numel() or len(values) < _FEWEST_SAMPLES:
         return False
+
     # Values that are not finite are reported elsewhere.
     extent = (values.amax(0) - values.amin(0)).nan_to_num(posinf=0.0)
     lost = (values.float() - values).abs().amax(0).minimum(extent)
@@ -122,9 +123,11 @@ def _is_blurred(values: Tensor) -> bool:
     is_blurred = (lost > _TOLERATED_ERROR * extent) & (lost > negligible)
     if not is_blurred.any():
         return False
+
     # Nor does the flat end of a profile, if columns of its magnitude vary by far more, as in kelvin.
     magnitude = values.abs().amax(0).nan_to_num(posinf=0.0).flatten()
     sorted_magnitude, order = magnitude.sort()
+    # For each column, find the widest extent among all columns of at least half its magnitude.
     widest_from = extent.flatten()[order].flip(0).cummax(0).values.flip(0)
     widest_of_kind = widest_from[torch.searchsorted(sorted_magnitude, magnitude / 2)]
     return bool((is_blurred.flatten() & (lost.flatten() > _TOLERATED_ERROR * widest_of_kind)).any())

@@ -32,10 +32,10 @@ class Provenance:
         """Return the provenance of data that consist of all ``parts``."""
         parts = list(parts)
         return cls(
-            bool(parts) and all(part.public for part in parts),
-            tuple(dict.fromkeys(step for part in parts for step in part.across_parties)),
-            tuple(dict.fromkeys(step for part in parts for step in part.within_party)),
-            any(part.split_by_content for part in parts),
+            public=bool(parts) and all(part.public for part in parts),
+            across_parties=tuple(dict.fromkeys(step for part in parts for step in part.across_parties)),
+            within_party=tuple(dict.fromkeys(step for part in parts for step in part.within_party)),
+            split_by_content=any(part.split_by_content for part in parts),
         )
 
 

@@ -169,6 +169,7 @@ class ArraySource:
             raise DataError(
                 f"x has {len(x)} rows and y has the shape {y.shape}: they need one row per sample each"
             )
+
         self._x = x
         self.flat_targets = y.dtype.kind == "f" and y.ndim == 1
         self._y = y[:, None] if self.flat_targets else y
@@ -248,13 +249,15 @@ class ConcatSource:
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, len(self))
         owner = np.searchsorted(self._ends, indices, side="right")
-        x, y = self.parts[0].rows(indices[:0])
+        x, y = self.parts[0].rows(indices[:0])  # Only for the shapes and dtypes.
         x = np.empty((len(indices), *x.shape[1:]), x.dtype)
         y = np.empty((len(indices), *y.shape[1:]), y.dtype)
+
         for number, part in enumerate(self.parts):
-            here = np.flatnonzero(owner == number)
-            if len(here):
-                x[here], y[here] = part.rows(indices[here] - (self._ends[number] - len(part)))
+            in_part = np.flatnonzero(owner == number)
+            if len(in_part):
+                part_start = self._ends[number] - len(part)
+                x[in_part], y[in_part] = part.rows(indices[in_part] - part_start)
         return x, y
 
 

@@ -29,22 +29,22 @@ _DESCRIPTORS: Final = Path("/proc/self/fd")
 
 def open_files() -> dict[int, os.stat_result]:
     """Return the status of this process's open files, pipes and sockets, by descriptor."""
-    found = {}
+    statuses = {}
     for descriptor in [int(path.name) for path in _DESCRIPTORS.glob("*")]:
         with suppress(OSError):  # The listing's own descriptor is closed by now.
-            found[descriptor] = os.fstat(descriptor)
-    return found
+            statuses[descriptor] = os.fstat(descriptor)
+    return statuses
 
 
 def read_positions() -> dict[int, tuple[os.stat_result, int]]:
     """Return the status and position of each file that is open only for reading, by descriptor."""
-    found = {}
+    positions = {}
     for descriptor, status in open_files().items():
         with suppress(OSError):  # Another thread may close the file.
             mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
             if stat.S_ISREG(status.st_mode) and mode == os.O_RDONLY:
-                found[descriptor] = status, os.lseek(descriptor, 0, os.SEEK_CUR)
-    return found
+                positions[descriptor] = status, os.lseek(descriptor, 0, os.SEEK_CUR)
+    return positions
 
 
 def detach_from_rank(positions: Mapping[int, tuple[os.stat_result, int]]) -> None:
@@ -62,12 +62,13 @@ def detach_from_rank(positions: Mapping[int, tuple[os.stat_result, int]]) -> Non
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     threading.Thread(target=_exit_with_rank, args=(os.getppid(),), daemon=True).start()
+
     for descriptor, (status, position) in positions.items():
         with suppress(OSError):  # Such a file stays shared, as in torch's DataLoader.
             if os.path.samestat(status, os.fstat(descriptor)):
-                with (_DESCRIPTORS / str(descriptor)).open("rb", buffering=0) as own:
-                    own.seek(position)
-                    os.dup2(own.fileno(), descriptor, os.get_inheritable(descriptor))
+                with (_DESCRIPTORS / str(descriptor)).open("rb", buffering=0) as reopened:
+                    reopened.seek(position)
+                    os.dup2(reopened.fileno(), descriptor, os.get_inheritable(descriptor))
 
 
 def for_the_rank(error: Exception, prefix: str = "") -> DataError:
@@ -92,7 +93,7 @@ def in_fork(read: Callable[[], _Result]) -> _Result:
     def work() -> None:
         detach_from_rank(positions)
         torch.set_num_threads(1)  # OpenMP's threads do not survive a fork.
-        random.setstate(draws)  # Python reseeds this generator in a forked process.
+        random.setstate(random_state)  # Python reseeds this generator in a forked process.
         try:
             sender.send_bytes(pickle.dumps(read()))
         except Exception as error:  # It is raised in the rank.
@@ -102,8 +103,10 @@ def in_fork(read: Callable[[], _Result]) -> _Result:
     receiver, sender = context.Pipe(duplex=False)
     worker = context.Process(target=work, daemon=True)
     with GLOBAL_GENERATORS, sender:  # The worker would wait for ever if another thread held the lock.
-        positions, draws = read_positions(), random.getstate()
+        positions = read_positions()
+        random_state = random.getstate()
         worker.start()
+
     try:
         while not receiver.poll(LIFE_CHECK_SECONDS):
             if not worker.is_alive() and not receiver.poll():

@@ -27,9 +27,8 @@ class Loader:
 
     def __init__(self, options: LoaderOptions = DEFAULT_LOADING, device: torch.device | None = None) -> None:
         self.options = options
-        self._pin_for = (
-            device if options.pin_memory and device is not None and device.type == "cuda" else None
-        )
+        pins = options.pin_memory and device is not None and device.type == "cuda"
+        self._pin_for = device if pins else None
         self._sources: WeakValueDictionary[int, LoadedSource] = WeakValueDictionary()
         self._numbers = count()
         self._lock = threading.Lock()

@@ -27,14 +27,16 @@ def seed_globals(seed: int) -> None:
 def seeded(seed: int) -> Iterator[None]:
     """Seed the generators within the block and then restore them, so that dropout draws as it would have."""
     with GLOBAL_GENERATORS:
-        states = torch.default_generator.get_state(), get_bit_generator(), random.getstate()
+        torch_state = torch.default_generator.get_state()
+        numpy_generator = get_bit_generator()
+        python_state = random.getstate()
         seed_globals(seed)
         try:
             yield
         finally:
-            torch.default_generator.set_state(states[0])
-            set_bit_generator(states[1])
-            random.setstate(states[2])
+            torch.default_generator.set_state(torch_state)
+            set_bit_generator(numpy_generator)
+            random.setstate(python_state)
 
 
 def has_drawn(seed: int) -> bool:
@@ -43,6 +45,6 @@ def has_drawn(seed: int) -> bool:
     def draw() -> tuple[float, ...]:
         return torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()  # noqa: NPY002
 
-    found = draw()
+    next_draws = draw()
     with seeded(seed):
-        return found != draw()
+        return next_draws != draw()

@@ -133,8 +133,8 @@ class WorkerPool:
     def read(self, jobs: Iterable[Job]) -> Iterator[tuple[Job, Batch]]:
         """Yield each job with its batch, in order. Raise DataError for a failed job or a dead worker."""
         reader = _Reader(iter(jobs))
-        while (found := self._next(reader)) is not None:
-            job, result = found
+        while (finished := self._next(reader)) is not None:
+            job, result = finished
             if isinstance(result, DataError):
                 raise result
             yield job, result
@@ -175,21 +175,22 @@ class WorkerPool:
         """Describe a failure of the DataLoader, with the job that a dead worker had or that was due next."""
         in_flight = dict(self._feed.in_flight)
         job = next(iter(in_flight.values()), None) or next(self._feed.jobs, None)
-        what = f"the data loader failed ({describe(error)})"
+        problem = f"the data loader failed ({describe(error)})"
         for worker, number in zip(self._results._workers, self._working_on, strict=True):
             worker.join(LIFE_CHECK_SECONDS / len(self._working_on))  # It may be dying at this moment.
             if (code := worker.exitcode) is not None:
                 job = in_flight.get(number, job)
-                how = (
-                    f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
-                )
-                what = f"a data loader worker (pid {worker.pid}) {how}"
+                if code < 0:
+                    ending = f"was killed by {signal.Signals(-code).name}"
+                else:
+                    ending = f"exited with code {code}"
+                problem = f"a data loader worker (pid {worker.pid}) {ending}"
                 break
-        where = (
-            what if job is None else f"{job.owner}: {what} while samples {few(job.rows.tolist())} were due"
-        )
+
+        if job is not None:
+            problem = f"{job.owner}: {problem} while samples {few(job.rows.tolist())} were due"
         return (
-            f"{where}. It may have run out of memory, or a decoder may have crashed; workers=0 shows which."
+            f"{problem}. It may have run out of memory, or a decoder may have crashed; workers=0 shows which."
         )
 
 

@@ -43,6 +43,7 @@ def draw(matrix: Int64Array, path: str | Path) -> None:
     size = (min(4 + 0.35 * classes, 14), min(1.8 + 0.28 * parties, 10))
     figure = Figure(figsize=size, layout="constrained")
     cells, bars = figure.subplots(1, 2, sharey=True, width_ratios=[4, 1])
+
     # By the square root, so that a few large counts do not hide the rest.
     shade = PowerNorm(0.5, vmin=0, vmax=max(int(matrix.max()), 1))
     image = cells.imshow(matrix, aspect="auto", cmap="Blues", norm=shade, interpolation="nearest")
@@ -52,6 +53,7 @@ def draw(matrix: Int64Array, path: str | Path) -> None:
     if max(parties, classes) <= _WRITTEN_CELLS:
         cells.set(xticks=range(classes), yticks=range(parties))
         _write_counts(cells, matrix, shade(matrix) > _DARK)
+
     edges = np.arange(parties + 1) - 0.5
     bars.stairs(matrix.sum(axis=1), edges, orientation="horizontal", fill=True, color="0.6")
     bars.set(xlabel="party size", xlim=(0, None))
@@ -92,12 +94,17 @@ def table(matrix: Int64Array, *, max_parties: int = 20, width: int = 80) -> Tabl
 def _labels_that_fit(matrix: Int64Array, width: int) -> int:
     """Return the number of label columns that fit in ``width`` next to the table's fixed columns."""
     parties, classes = matrix.shape
-    cell = len(str(max(classes, matrix.max())))
-    total = len(str(matrix.sum(axis=1).max()))
-    columns = (max(5, len(str(parties))), max(7, total), 6, max(total, 2 * len(str(classes)) + 2))
+    cell_width = len(str(max(classes, matrix.max())))
+    total_width = len(str(matrix.sum(axis=1).max()))
+    fixed_widths = (
+        max(len("party"), len(str(parties))),
+        max(len("samples"), total_width),
+        len("labels"),
+        max(total_width, 2 * len(str(classes)) + 2),  # The other labels, headed "first..last".
+    )
     # One character after each column, two at the left edge.
-    free = width - 2 - sum(column + 1 for column in columns)
-    return int(min(classes, max(1, free // (cell + 1))))
+    free = width - 2 - sum(column + 1 for column in fixed_widths)
+    return int(min(classes, max(1, free // (cell_width + 1))))
 
 
 def _write_counts(axes: Any, matrix: Int64Array, dark: npt.NDArray[np.bool_]) -> None:

@@ -58,15 +58,19 @@ def hold_out(
     order = np.lexsort((draws, parties))
     rows = rows[order]
     draws = draws[order]
+
+    # Copies of a sample have the same draw, so they are now adjacent and get the same position.
     starts = np.cumsum(partition.sizes) - partition.sizes
     is_new = np.append(True, (np.diff(draws) != 0) | (np.diff(parties) != 0))
     number = np.cumsum(is_new)
     position = number - number[starts[parties]]  # among the party's distinct samples
     distinct = np.bincount(parties[is_new], minlength=partition.parties)
+
     if grows:
         held = (draws < share) & (position < distinct[parties] - 1)
     else:
-        held = position < np.array([held_out_count(count, share) for count in distinct.tolist()])[parties]
+        test_sizes = np.array([held_out_count(count, share) for count in distinct.tolist()])
+        held = position < test_sizes[parties]
     return _selected(partition, rows[~held], parties[~held]), _selected(partition, rows[held], parties[held])
 
 
@@ -80,11 +84,14 @@ def hold_out_people(
     # The codes have chosen the run's test set already, so this split needs draws of its own.
     codes = (position_draws(people[rows] & np.iinfo(np.int64).max) * 2.0**63).astype(np.int64)
     starts = np.cumsum(partition.sizes) - partition.sizes
-    sides = split_people(np.split(codes, starts[1:]), None, share, independent=grows)
+    splits = split_people(np.split(codes, starts[1:]), labels=None, share=share, independent=grows)
     held = np.zeros(len(rows), bool)
-    for start, (_, held_out) in zip(starts, sides, strict=True):
+    for start, (_, held_out) in zip(starts, splits, strict=True):
         held[start + held_out] = True
-    held &= ~np.isin(codes, codes[~np.isin(parties, parties[~held])])  # Every party keeps training samples.
+
+    # A party that would have no training samples keeps its people, and no party is tested on them.
+    in_untrained_party = ~np.isin(parties, parties[~held])
+    held &= ~np.isin(codes, codes[in_untrained_party])
     return _selected(partition, rows[~held], parties[~held]), _selected(partition, rows[held], parties[held])
 
 

@@ -27,7 +27,7 @@ class Rows(Sequence[Int64Array], ABC):
         chosen = range(len(self))[party]
         if isinstance(chosen, int):
             return np.sort(self._unsorted(chosen)).astype(np.int64, copy=False)
-        return [self[one] for one in chosen]
+        return [self[party_id] for party_id in chosen]
 
     def concatenated(self, parties: Sequence[int]) -> Int64Array:
         """Return the indices of these parties, one party after the other."""
@@ -66,7 +66,8 @@ class SampledRows(Rows):
 
     def concatenated(self, parties: Sequence[int]) -> Int64Array:
         ids = np.asarray(parties, np.int64)
-        if len(sizes := np.unique(self.sizes[ids])) != 1:
+        sizes = np.unique(self.sizes[ids])
+        if len(sizes) != 1:
             return super().concatenated(parties)
         return np.sort(rng.below(self.samples, self.key, ids, int(sizes[0]))).ravel()
 

@@ -98,22 +98,25 @@ def split_people(
             is then met only on average, and ``labels`` are not used.
     """
     codes = np.concatenate(people)
-    tables = np.repeat(np.arange(len(people)), [len(one) for one in people])
+    tables = np.repeat(np.arange(len(people)), [len(table) for table in people])
     known = codes != UNKNOWN
     distinct, first, person = np.unique(codes[known], return_index=True, return_inverse=True)
     tables = tables[known]
+
     if independent:
         held = distinct * 2.0**-63 < share
     else:
         classes = np.zeros_like(person) if labels is None else np.concatenate(labels)[known]
         held = _held_out_people(tables[first], _rarest_classes(classes, person, len(distinct)), share)
-        untrained = np.setdiff1d(tables, tables[~held[person]])
-        last = np.zeros(len(people), np.int64)
-        np.maximum.at(last, tables, person)
-        held[last[untrained]] = False
-    side = np.full(len(codes), -1)
+        # A table that would have no training row keeps its last person.
+        untrained_tables = np.setdiff1d(tables, tables[~held[person]])
+        last_person = np.zeros(len(people), np.int64)
+        np.maximum.at(last_person, tables, person)
+        held[last_person[untrained_tables]] = False
+
+    side = np.full(len(codes), -1)  # 0 for training, 1 for held out, and -1 for an unknown person.
     side[known] = held[person]
-    parts = np.split(side, np.cumsum([len(one) for one in people])[:-1])
+    parts = np.split(side, np.cumsum([len(table) for table in people])[:-1])
     return [(np.flatnonzero(part == 0), np.flatnonzero(part == 1)) for part in parts]
 
 

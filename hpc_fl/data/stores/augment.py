@@ -36,8 +36,8 @@ class Augmentation:
 
     def sizes(self, before: Int64Array) -> Int64Array:
         """Return each party's number of samples after augmentation, given the numbers ``before``."""
-        found: Int64Array = np.where(before > 0, np.maximum(before, self.size), 0)
-        return found
+        after: Int64Array = np.where(before > 0, np.maximum(before, self.size), 0)
+        return after
 
     def __call__(self, store: PartyStore) -> PartyStore:
         """Return a store in which each party's original samples are followed by its augmented ones.
@@ -53,6 +53,7 @@ class Augmentation:
             return PartyStore(
                 store.x, store.y, store.party_ids, counts, store.names, read=lambda ids: self(read(ids))
             )
+
         self._check(store)
         parts: list[tuple[Array, Array]] = []
         for party, count in zip(store.party_ids, counts.tolist(), strict=True):
@@ -85,6 +86,7 @@ class Augmentation:
         chosen = rng.integers(len(x), size=count)
         generated = x[chosen]
         targets = y[chosen]
+
         if self.mix:
             others = self._partners(y, chosen, rng)
             weights = rng.random(count, np.float32)
@@ -94,9 +96,11 @@ class Augmentation:
         if self.crop:
             height, width = generated.shape[-2:]
             corners = self.crop - rng.integers(-self.crop, self.crop + 1, (count, 2))
-            wider = np.pad(generated, ((0, 0), (0, 0), (self.crop, self.crop), (self.crop, self.crop)))
-            pairs = zip(wider, corners.tolist(), strict=True)
-            generated = np.stack([image[:, y : y + height, x0 : x0 + width] for image, (y, x0) in pairs])
+            padded = np.pad(generated, ((0, 0), (0, 0), (self.crop, self.crop), (self.crop, self.crop)))
+            pairs = zip(padded, corners.tolist(), strict=True)
+            generated = np.stack(
+                [image[:, top : top + height, left : left + width] for image, (top, left) in pairs]
+            )
         if self.flip:
             mirrored = rng.random(count) < 0.5
             generated[mirrored] = generated[mirrored][..., ::-1]
@@ -112,10 +116,13 @@ class Augmentation:
         classes = np.unique(y.reshape(len(y), -1), axis=0, return_inverse=True)[1].reshape(-1)
         order = np.argsort(classes, kind="stable")
         ends = np.cumsum(np.bincount(classes))
-        mine = classes[chosen]
-        first = np.concatenate([[0], ends[:-1]])[mine]
-        found: Int64Array = order[first + (rng.random(len(chosen)) * (ends[mine] - first)).astype(np.int64)]
-        return found
+
+        # In ``order``, the rows of a class are adjacent. Draw a position within each chosen row's class.
+        chosen_classes = classes[chosen]
+        starts = np.concatenate([[0], ends[:-1]])[chosen_classes]
+        offsets = (rng.random(len(chosen)) * (ends[chosen_classes] - starts)).astype(np.int64)
+        partners: Int64Array = order[starts + offsets]
+        return partners
 
 
 def _per_row(weights: Array, like: Array) -> Array:

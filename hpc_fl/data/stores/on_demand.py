@@ -116,13 +116,13 @@ class OnDemandStore(PartyStore):
         rows = {party: rows_of(party, count) for party, count in counts}
 
         def locate(party: int) -> tuple[LoadedSource, Int64Array]:
-            loaded, own = self._locate(party)
-            return loaded, rows[party] if own is None else own[rows[party]]
+            loaded, party_rows = self._locate(party)
+            return loaded, rows[party] if party_rows is None else party_rows[rows[party]]
 
-        some = copy(self)
-        some._locate = locate
-        some._set_parties(self.party_ids, list(map(len, rows.values())), self.names, held_out=self.held_out)
-        return some
+        store = copy(self)
+        store._locate = locate
+        store._set_parties(self.party_ids, list(map(len, rows.values())), self.names, held_out=self.held_out)
+        return store
 
     def batches(self, requests: Iterable[Request]) -> Iterator[Batch]:
         for job, batch in self._loader.read(self._jobs(requests)):
@@ -146,9 +146,10 @@ class OnDemandStore(PartyStore):
             if party != located:
                 self.extents([party])
                 located = party
-                (loaded, own) = self._locate(party)
+                loaded, party_rows = self._locate(party)
                 owner = self._name(party)
-            yield Job(loaded.number, rows if own is None else own[rows], seed, party, owner)
+            source_rows = rows if party_rows is None else party_rows[rows]
+            yield Job(loaded.number, source_rows, seed, party, owner)
 
     def _deliver(self, party: int, batch: Batch) -> Batch:
         if self._device.type != "cpu":
@@ -170,13 +171,13 @@ def store_of(source: Source, rows: Int64Array, device: torch.device) -> PartySto
         source = Loader(device=device).add(source)
     if not isinstance(source, LoadedSource):
         x, y = (torch.from_numpy(part).to(device) for part in source.rows(rows))
-        return PartyStore(x, y, (0,), [len(rows)], held_out=True)
+        return PartyStore(x, y, party_ids=(0,), counts=[len(rows)], held_out=True)
     located = source, rows
     return OnDemandStore(
         source.loader,
-        lambda _: located,
-        (0,),
-        [len(rows)],
+        locate=lambda _: located,
+        party_ids=(0,),
+        counts=[len(rows)],
         device=device,
         collated=isinstance(source.source, BatchSource),
         held_out=True,
@@ -200,9 +201,10 @@ def column_mask(columns: Sequence[Int64Array]) -> Alter:
                 f"partition: features needs inputs of one size, but party {party} has a batch with "
                 f"{flat.shape[1]} features instead of {width}. Pad the samples, or use another partition."
             )
-        own, kept = torch.from_numpy(columns[party]).to(flat.device), torch.zeros_like(flat)
-        kept[:, own] = flat[:, own]
-        return replace(batch, inputs=kept.view(batch.inputs.shape))
+        party_columns = torch.from_numpy(columns[party]).to(flat.device)
+        masked = torch.zeros_like(flat)
+        masked[:, party_columns] = flat[:, party_columns]
+        return replace(batch, inputs=masked.view(batch.inputs.shape))
 
     width = sum(map(len, columns))
     return mask

@@ -59,18 +59,19 @@ def place(sizes: Sequence[int] | Int64Array, ranks: int) -> tuple[Sequence[int],
     """
     if ranks < 1:
         raise DataError(f"{ranks} ranks: at least 1 is needed")
-    known = np.asarray(sizes, np.int64)
-    if known.min(initial=0) < 0:
-        raise DataError(f"party {known.argmin()} has the size {known.min()}: sizes cannot be negative")
-    if len(known) and known.min() == known.max():  # round-robin ranges need no object per party
-        return tuple(range(rank, len(known), ranks) for rank in range(ranks))
-    work: list[int] = known.tolist()
+    loads = np.asarray(sizes, np.int64)
+    if loads.min(initial=0) < 0:
+        raise DataError(f"party {loads.argmin()} has the size {loads.min()}: sizes cannot be negative")
+    if len(loads) and loads.min() == loads.max():  # round-robin ranges need no object per party
+        return tuple(range(rank, len(loads), ranks) for rank in range(ranks))
+
+    work: list[int] = loads.tolist()
     hosted: list[list[int]] = [[] for _ in range(ranks)]
-    free = [(0, 0, rank) for rank in range(ranks)]
+    rank_heap = [(0, 0, rank) for rank in range(ranks)]  # (load, number of parties, rank)
     for party in sorted(range(len(work)), key=lambda party: -work[party]):
-        load, count, rank = free[0]
+        load, count, rank = rank_heap[0]
         hosted[rank].append(party)
-        heapreplace(free, (load + work[party], count + 1, rank))
+        heapreplace(rank_heap, (load + work[party], count + 1, rank))
     return tuple(tuple(sorted(parties)) for parties in hosted)
 
 
@@ -132,7 +133,9 @@ class PartyStore:
         self.party_ids = party_ids if isinstance(party_ids, range) else tuple(party_ids)
         self.counts: Int64Array = np.array(counts, np.int64)
         self.starts: Int64Array = np.cumsum(self.counts) - self.counts
-        distinct, self._index_of = True, self.party_ids.index  # O(1) for a range
+
+        distinct = True
+        self._index_of = self.party_ids.index  # O(1) for a range
         if not isinstance(self.party_ids, range):
             indices = {party: i for i, party in enumerate(self.party_ids)}
             distinct = len(indices) == len(self.party_ids)
@@ -204,15 +207,16 @@ class PartyStore:
             )
         y = self.y.clone()
         for party in self.party_ids:
-            own = y[slice(*self.bounds(party))]
-            own.copy_(relabel(party, own))
+            targets = y[slice(*self.bounds(party))]
+            targets.copy_(relabel(party, targets))
         return PartyStore(self.x, y, self.party_ids, self.counts, self.names)
 
     def subset(self, rows_of: Callable[[int, int], Int64Array]) -> PartyStore:
         """Return a store of some samples: ``rows_of(party, count)`` gives the indices into a party's own."""
         import torch
 
-        rows = [rows_of(*one) for one in zip(self.party_ids, self.counts.tolist(), strict=True)]
+        counts = zip(self.party_ids, self.counts.tolist(), strict=True)
+        rows = [rows_of(party, count) for party, count in counts]
         joined = np.concatenate([np.empty(0, np.int64), *map(np.add, rows, self.starts)])
         index = torch.from_numpy(joined).to(self.x.device)
         x = self.x.index_select(0, index)
@@ -283,15 +287,17 @@ class PartyStore:
 
         from hpc_fl.data.batch import Batch
 
-        loaded = None
+        loaded_party = None
         for party, rows, _ in requests:
-            if party != loaded:
-                loaded = party
+            if party != loaded_party:
+                loaded_party = party
                 store = self.of([party])
-                (x, y) = store[party]
-                (start, _) = store.bounds(party)
+                x, y = store[party]
+                start, _ = store.bounds(party)
             index = torch.from_numpy(rows)
-            index = (index.pin_memory() if x.is_cuda else index).to(x.device, non_blocking=x.is_cuda)
+            if x.is_cuda:
+                index = index.pin_memory()
+            index = index.to(x.device, non_blocking=x.is_cuda)
             batch = Batch(x.index_select(0, index), y.index_select(0, index), len(rows))
             yield batch.with_host_targets(partial(store._host_targets, start + rows))
 
@@ -317,8 +323,11 @@ class PartyStore:
             if count
             for rows in np.array_split(np.arange(count), -(-count // batch_size))
         ]
-        whole, rest = divmod(len(requests), share[1])
-        start, stop = (part * whole + min(part, rest) for part in (share[0], share[0] + 1))
+
+        rank, ranks = share
+        per_rank, remainder = divmod(len(requests), ranks)
+        start = rank * per_rank + min(rank, remainder)
+        stop = (rank + 1) * per_rank + min(rank + 1, remainder)
         requests = requests[start:stop]
         return zip((request.party for request in requests), self.batches(requests), strict=True)
 
@@ -327,7 +336,8 @@ class PartyStore:
         if not self.counts.any():
             return None
         party = self.party_ids[int(self.counts.argmax())]
-        return next(self.batches([Request(party, np.arange(min(size, self.samples(party))), 0)]))
+        rows = np.arange(min(size, self.samples(party)))
+        return next(self.batches([Request(party, rows, key=0)]))
 
     def repeats(self, party_id: int) -> bool:
         """Return whether the party's samples are the same in every batch that they are read in."""
@@ -353,14 +363,15 @@ def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]
         raise DataError(
             "tokens cannot be partitioned by features, since 0 is a token: use shuffle or natural"
         )
+
     flat = x.reshape(len(x), int(np.prod(source.shape)))
-    own = np.zeros((sum(map(len, hosted)), flat.shape[1]), x.dtype)
+    masked = np.zeros((sum(map(len, hosted)), flat.shape[1]), x.dtype)
     start = 0
-    picked = []
+    targets = []
     for party, rows in zip(party_ids, hosted, strict=True):
-        at = np.searchsorted(needed, rows)
+        positions = np.searchsorted(needed, rows)
         columns = partition.columns[party]
-        own[start : start + len(rows), columns] = flat[at[:, None], columns]
-        picked.append(y[at])
+        masked[start : start + len(rows), columns] = flat[positions[:, None], columns]
+        targets.append(y[positions])
         start += len(rows)
-    return own.reshape(-1, *source.shape), np.concatenate([y[:0], *picked])
+    return masked.reshape(-1, *source.shape), np.concatenate([y[:0], *targets])
