@@ -110,9 +110,11 @@ class AcceleratorCompression(TrainingCompression):
             result = prepare(*args, **kwargs)
         finally:
             self._is_preparing = False
+
         # The third argument of prepare_model is evaluation_mode.
         for_training = not kwargs.get("evaluation_mode", len(args) == 3 and args[2] is True)
-        for model in result if isinstance(result, tuple | list) else [result]:
+        returned = result if isinstance(result, tuple | list) else [result]
+        for model in returned:
             is_trainable = isinstance(model, nn.Module) and _trainable(model)
             if is_trainable and not self._is_alone(self._accelerator.num_processes, model):
                 self._add(model, for_training=for_training)
@@ -122,34 +124,42 @@ class AcceleratorCompression(TrainingCompression):
 
     def _add(self, model: nn.Module, *, for_training: bool) -> None:
         """Note a prepared model, in the place of an earlier wrapper of its parameters."""
-        if any(one.wrapper() is model for one in self._prepared):
+        if any(prepared.wrapper() is model for prepared in self._prepared):
             return
         if for_training:
             require_wrapped(model)
         added = _Prepared(weakref.ref(model), _trainable(model), for_training)
-        for number, one in enumerate(self._prepared):
-            if for_training and one.parameters == added.parameters:
-                self._close(one)
+        for number, earlier in enumerate(self._prepared):
+            if for_training and earlier.parameters == added.parameters:
+                self._close(earlier)
                 self._prepared[number] = added
                 return
         self._prepared.append(added)
 
     def _update(self) -> None:
         """Compress each model for the optimisers that it has now."""
-        optimizers = {one: set(parameters_of(one)) for one in self._accelerator._optimizers}
-        for one in list(self._prepared):
-            own = [key for key, theirs in optimizers.items() if not theirs.isdisjoint(one.parameters)]
-            if (wrapper := one.wrapper()) is None:
-                self._close(one)
-                self._prepared.remove(one)
-            elif one.for_training and (own or not self._options.needs_optimizer):
-                one.compressed = CompressedModel.of(wrapper, own, self._options)
-        self._use(one.compressed for one in self._prepared if one.compressed)
-        self.parameters = set().union(*optimizers.values(), *(one.parameters for one in self._prepared))
+        params_by_optimizer = {
+            optimizer: set(parameters_of(optimizer)) for optimizer in self._accelerator._optimizers
+        }
+        for prepared in list(self._prepared):
+            optimizers = [
+                optimizer
+                for optimizer, params in params_by_optimizer.items()
+                if not params.isdisjoint(prepared.parameters)
+            ]
+            if (wrapper := prepared.wrapper()) is None:
+                self._close(prepared)
+                self._prepared.remove(prepared)
+            elif prepared.for_training and (optimizers or not self._options.needs_optimizer):
+                prepared.compressed = CompressedModel.of(wrapper, optimizers, self._options)
+
+        self._use(prepared.compressed for prepared in self._prepared if prepared.compressed)
+        model_params = (prepared.parameters for prepared in self._prepared)
+        self.parameters = set().union(*params_by_optimizer.values(), *model_params)
 
     def _close(self, prepared: _Prepared) -> None:
         if prepared.compressed is not None:
-            self._use(one for one in self._models if one is not prepared.compressed)
+            self._use(model for model in self._models if model is not prepared.compressed)
             prepared.compressed.close()
 
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
@@ -173,19 +183,19 @@ class AcceleratorCompression(TrainingCompression):
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Raise ModelError if the gradients of this step were not compressed."""
-        owners = [one for one in self._prepared if not one.parameters.isdisjoint(parameters)]
-        if any(one.for_training and one.compressed is None for one in owners):
+        owners = [prepared for prepared in self._prepared if not prepared.parameters.isdisjoint(parameters)]
+        if any(owner.for_training and owner.compressed is None for owner in owners):
             raise ModelError(
                 f"Gradient compression at ratio={self._options.ratio} corrects the optimiser's steps, but "
                 f"this {type(optimizer).__name__} was not prepared. Pass it to accelerator.prepare."
             )
         # A lone parameter outside all models, such as a temperature, has no exchange. It may step first.
         if owners or not self._models:
-            require_exchange(optimizer, [one.compressed for one in owners if one.compressed])
+            require_exchange(optimizer, [owner.compressed for owner in owners if owner.compressed])
 
 
 def _register(register: Callable[..., None], *objects: object) -> None:
-    if any(isinstance(one, CompressionState | TrainingCompression) for one in objects):
+    if any(isinstance(obj, CompressionState | TrainingCompression) for obj in objects):
         raise CheckpointError(
             "register_for_checkpointing would keep only rank 0's residuals. Leave the compression out: "
             "save_state already saves those of all ranks."
@@ -194,4 +204,4 @@ def _register(register: Callable[..., None], *objects: object) -> None:
 
 
 def _trainable(model: nn.Module) -> set[nn.Parameter]:
-    return {one for one in model.parameters() if one.requires_grad}
+    return {param for param in model.parameters() if param.requires_grad}

@@ -34,6 +34,7 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
             save({_KEY: model.state}, storage_writer=writer)
         else:
             torch.save(model.state.state_dict(), folder / f"{_stem(number)}_{dist.get_rank()}.pt")
+
     if dist.get_rank() == 0:
         (folder / _COUNTS).write_text(json.dumps(list(counts)))
         for number in range(len(models)):
@@ -78,9 +79,11 @@ def _rank_files(folder: Path, number: int) -> dict[int, Path]:
 
 
 def _files_to_load(files: dict[int, Path]) -> list[Path]:
-    """Return the files whose residuals go to this rank, or else any one for what all ranks share."""
-    own = [file for rank, file in sorted(files.items()) if rank % dist.get_world_size() == dist.get_rank()]
-    return own or [files[rank] for rank in sorted(files)[:1]]
+    """Return the files whose residuals go to this rank, or else the first file, for the shared state."""
+    assigned = [
+        file for rank, file in sorted(files.items()) if rank % dist.get_world_size() == dist.get_rank()
+    ]
+    return assigned or [files[rank] for rank in sorted(files)[:1]]
 
 
 def _read(file: Path) -> Any:

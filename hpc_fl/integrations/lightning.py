@@ -105,8 +105,9 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             self._warn_of_size(saved, pl_module)
 
     def _warn_of_size(self, saved: dict[str, Any], pl_module: Any) -> None:
-        elements = sum(one.numel() for one in tree_leaves(saved) if isinstance(one, Tensor))
-        sizes = elements / max(1, sum(one.numel() for one in pl_module.parameters() if one.requires_grad))
+        saved_elements = sum(leaf.numel() for leaf in tree_leaves(saved) if isinstance(leaf, Tensor))
+        trainable_elements = sum(param.numel() for param in pl_module.parameters() if param.requires_grad)
+        sizes = saved_elements / max(1, trainable_elements)
         if sizes > _MODEL_SIZES and self._residuals == "all" and not self._has_warned_of_size:
             self._has_warned_of_size = True
             warnings.warn(
@@ -135,7 +136,10 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             counts = saved.pop(_COUNTS, (0, 0))
             for model in self._models:
                 fits = bool(saved) and ("mesh" in saved) == model.state.sharded
-                model.restart(*([saved] if fits else []))
+                if fits:
+                    model.restart(saved)
+                else:
+                    model.restart()
                 if saved and not fits:
                     warn_of_other_kind(model.state)
             self._count_from(counts)

@@ -40,10 +40,11 @@ def show_mpirun_ranks_to_lightning() -> None:
     mpirun starts one daemon on each other node.
     """
     launch = launched()
-    local = next((names for names in _LOCAL_RANK_AND_SIZE if names[0] in os.environ), None)
-    if not (launch and not launch.needs_torch and launch.size > 1 and local):
+    local_variables = next((names for names in _LOCAL_RANK_AND_SIZE if names[0] in os.environ), None)
+    if not (launch and not launch.needs_torch and launch.size > 1 and local_variables):
         return
-    local_rank, local_size = (int(os.environ[name]) for name in local)
+
+    local_rank, local_size = (int(os.environ[name]) for name in local_variables)
     nodes = launch.size // local_size
     # SLURM_NTASKS makes Lightning follow Slurm. The daemons' step sets it even if the job does not.
     if "SLURM_NTASKS" in os.environ or (nodes > 1 and "SLURM_JOB_ID" in os.environ):
@@ -70,8 +71,9 @@ class Federated(_DDP):  # type: ignore[misc]
     cluster_environment: Any
 
     def __init__(self, method: type[FedAvg | DiLoCo] = FedAvg, **options: Any) -> None:
-        ours = {*signature(PartyTraining).parameters, *signature(method).parameters}
-        self.training = PartyTraining(method, **{name: options.pop(name) for name in ours & {*options}})
+        party_option_names = {*signature(PartyTraining).parameters, *signature(method).parameters}
+        party_options = {name: options.pop(name) for name in party_option_names & {*options}}
+        self.training = PartyTraining(method, **party_options)
         super().__init__(**options)
         self.loaded: Path | None = None
         """The parties' folder of the checkpoint from which a ``fit()`` resumes."""
@@ -101,12 +103,14 @@ class Federated(_DDP):  # type: ignore[misc]
             )
         super().setup_environment()
         self.has_ended = False
-        self.loaded, self._ddp_kwargs["process_group"] = None, self.training.connect(self.root_device)
+        party_group = self.training.connect(self.root_device)
+        self.loaded = None
+        self._ddp_kwargs["process_group"] = party_group
 
     def setup(self, trainer: Any) -> None:
         """Wrap the model, and have the trainer report its steps before any other callback sees them."""
         super().setup(trainer)
-        if not any(isinstance(one, _Rounds) for one in trainer.callbacks):
+        if not any(isinstance(callback, _Rounds) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _Rounds())
 
     @property
@@ -134,8 +138,9 @@ class Federated(_DDP):  # type: ignore[misc]
         """
         inside = self._ddp_kwargs["process_group"]
         rows = len(sampler.dataset)
-        before = dict(vars(sampler))
-        differ, ranks = self.training.differ, inside.size()
+        original_division = dict(vars(sampler))
+        differ = self.training.differ
+        ranks = inside.size()
 
         def evenness() -> Evenness:
             steps = min(len(loader), batches or len(loader))
@@ -145,34 +150,40 @@ class Federated(_DDP):  # type: ignore[misc]
             return Evenness.BATCHES if differ(scored) else Evenness.ROWS
 
         per_rank = rows // ranks if sampler.drop_last else ceil(rows / ranks)
-        exact = min(max(rows, ranks), per_rank * ranks)  # Lightning needs a row on each rank.
-        common = (min if sampler.drop_last else max)(of_all_ranks(per_rank))
+        exact_total = min(max(rows, ranks), per_rank * ranks)  # Lightning needs a row on each rank.
+        all_per_rank = of_all_ranks(per_rank)
+        common_per_rank = min(all_per_rank) if sampler.drop_last else max(all_per_rank)
         needed, has_group = max(of_all_ranks(needs_of(self.lightning_module.trainer)))
         # A collective inside a party needs even ranks there, however much the parties differ.
-        totals = [] if needed and has_group else [exact]
+        totals = [] if needed and has_group else [exact_total]
         needed = min(needed, evenness())
-        for total in (*totals, per_rank * ranks, common * ranks):
+
+        # Take the first total that is even enough: the exact one, even in the party, or even on all ranks.
+        for total in (*totals, per_rank * ranks, common_per_rank * ranks):
             sampler.num_replicas = ranks
             sampler.rank = inside.rank()
             sampler.total_size = total
             sampler.num_samples = len(range(inside.rank(), total, ranks))
             if evenness() >= needed:
                 break
+
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
-            vars(sampler).update(before)
+            vars(sampler).update(original_division)
         elif sampler.total_size > rows:
             message = f"Lightning repeats rows to score this party's {rows} rows on {ranks} ranks."
             size = f"a multiple of {ranks}" if total <= per_rank * ranks else "sets of one size"
-            warnings.warn(f"{message} Exact metrics need {size}.", RuntimeWarning, 2)
+            warnings.warn(f"{message} Exact metrics need {size}.", RuntimeWarning, stacklevel=2)
 
     def _is_in_uneven_step(self, group: Any) -> bool:
         """Return whether this is a step of a loader whose length differs among the ranks of ``group``."""
         module = self.lightning_module
         if module is None or module._current_fx_name not in ("validation_step", "test_step"):
             return False
-        loader = module.trainer._results.dataloader_idx or 0
+        loader_index = module.trainer._results.dataloader_idx or 0
         ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
-        return len({tuple(self.evaluated_batches[rank][loader : loader + 1]) for rank in ranks}) > 1
+        # The slice is empty for a rank that has fewer loaders.
+        lengths = {tuple(self.evaluated_batches[rank][loader_index : loader_index + 1]) for rank in ranks}
+        return len(lengths) > 1
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a logged value over all ranks, except that of a batch which other ranks may not have."""
@@ -207,9 +218,9 @@ class Federated(_DDP):  # type: ignore[misc]
             return
         for callback in self.lightning_module.trainer.callbacks:
             if (average := getattr(callback, "_average_model", None)) is not None:
-                trained = (one for one in average.parameters() if one.requires_grad)
-                for one in filter(Tensor.is_floating_point, chain(trained, average.buffers())):
-                    one.data.copy_(super().reduce(one.data.to(self.root_device).double()))
+                trained = (param for param in average.parameters() if param.requires_grad)
+                for tensor in filter(Tensor.is_floating_point, chain(trained, average.buffers())):
+                    tensor.data.copy_(super().reduce(tensor.data.to(self.root_device).double()))
 
     def lightning_module_state_dict(self) -> Any:
         """Return the model for a checkpoint, which is the merged one if the training ends or stops here."""
@@ -263,11 +274,11 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
                 "limit_train_batches to at most the shortest epoch, or use samplers of one length."
             )
         schedulers = (config.scheduler for config in trainer.lr_scheduler_configs)
-        own = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
+        party_objects = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
         dataset = getattr(trainer.train_dataloader, "dataset", None)
         self._step = trainer.global_step
         strategy.has_ended = False
-        strategy.training.begin(strategy.model, dataset, own, strategy.loaded, self._step)
+        strategy.training.begin(strategy.model, dataset, party_objects, strategy.loaded, self._step)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         if trainer.global_step > self._step:  # The optimiser has stepped.

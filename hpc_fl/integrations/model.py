@@ -51,7 +51,8 @@ class CompressedModel:
         self._options = options
         self._optimizers = list(optimizers)
         replicas = options.replicas() if callable(options.replicas) else options.replicas
-        self.state = compress(wrapper, optimizer=self._to_correct(), **vars(options) | {"replicas": replicas})
+        arguments = vars(options) | {"replicas": replicas}
+        self.state = compress(wrapper, optimizer=self._to_correct(), **arguments)
         self._initial = self.state.state_dict()
         self._stepped_at: dict[Optimizer, int] = {}
         """The state's ``dense_bytes`` at each optimiser's last step. They grow in every exchange."""
@@ -89,19 +90,25 @@ class CompressedModel:
     def _follow(self, optimizers: Sequence[Optimizer]) -> None:
         if list(optimizers) != self._optimizers:
             self._optimizers = list(optimizers)
-            self._stepped_at = {one: at for one, at in self._stepped_at.items() if one in optimizers}
+            self._stepped_at = {
+                optimizer: dense_bytes
+                for optimizer, dense_bytes in self._stepped_at.items()
+                if optimizer in optimizers
+            }
             self.state.use_optimizer(self._to_correct())
 
     def restart(self, *saved: Mapping[str, Any]) -> None:
         """Continue from the ``saved`` state dicts, or without any from zero residuals (on every rank)."""
-        self.state.load_state_dict(*saved or [self._initial])
-        self._stepped_at, self._started_at = {}, self.state.dense_bytes
+        state_dicts = saved or [self._initial]
+        self.state.load_state_dict(*state_dicts)
+        self._stepped_at = {}
+        self._started_at = self.state.dense_bytes
 
     def note_step(self, optimizer: Optimizer) -> bool:
         """Record a step of ``optimizer``, and return whether an exchange has run since its last one."""
-        before = self._stepped_at.get(optimizer, self._started_at)
+        bytes_before = self._stepped_at.get(optimizer, self._started_at)
         self._stepped_at[optimizer] = self.state.dense_bytes
-        return self._stepped_at[optimizer] != before
+        return self._stepped_at[optimizer] != bytes_before
 
     def close(self) -> None:
         """Free the residuals, and remove the hooks from the parameters and the optimisers."""

@@ -68,28 +68,31 @@ def _reachable_names(trainer: Any) -> Iterator[str]:
     pending: list[Any] = [trainer.lightning_module, *trainer.callbacks, *map(vars, trainer.callbacks)]
     seen: dict[int, object] = {id(trainer): trainer}
     while pending and len(seen) < _MAX_OBJECTS:
-        one = pending.pop()
-        if id(one) in seen:
+        obj = pending.pop()
+        if id(obj) in seen:
             continue
-        seen[id(one)], kind = one, type(one)  # isinstance would run the code of a proxy.
+        seen[id(obj)] = obj
+
+        kind = type(obj)  # isinstance would run the code of a proxy.
         if kind is FunctionType:
-            pending += one.__closure__, one.__defaults__, one.__kwdefaults__
-            if _is_library(one.__globals__.get("__name__")):
-                yield f"{one.__module__}.{one.__name__}"
+            pending += obj.__closure__, obj.__defaults__, obj.__kwdefaults__
+            if _is_library(obj.__globals__.get("__name__")):
+                yield f"{obj.__module__}.{obj.__name__}"
             else:
-                yield from (names := set(_names_in(one.__code__)))
-                pending += _values_of(names, [one.__globals__, vars(trainer)])
+                names = set(_names_in(obj.__code__))
+                yield from names
+                pending += _values_of(names, [obj.__globals__, vars(trainer)])
         elif issubclass(kind, type):
-            yield one.__name__
-            pending += () if _is_library(one.__module__) else (*one.__bases__, *vars(one).values())
+            yield obj.__name__
+            pending += () if _is_library(obj.__module__) else (*obj.__bases__, *vars(obj).values())
         elif issubclass(kind, ModuleType):
-            yield one.__name__
-            pending += () if _is_library(one.__name__) else vars(one).values()
+            yield obj.__name__
+            pending += () if _is_library(obj.__name__) else vars(obj).values()
         elif not issubclass(kind, Dataset):
             pending.append(kind)
-            if callable(one) or issubclass(kind, _HOLDERS) or not _is_library(kind.__module__):
-                pending += (held for held in gc.get_referents(one) if type(held) not in (str, int, float))
-            if hasattr(kind, "sync_context") and getattr(one, "dist_sync_on_step", False):
+            if callable(obj) or issubclass(kind, _HOLDERS) or not _is_library(kind.__module__):
+                pending += (held for held in gc.get_referents(obj) if type(held) not in (str, int, float))
+            if hasattr(kind, "sync_context") and getattr(obj, "dist_sync_on_step", False):
                 yield "dist_sync_on_step"
     if pending:
         yield _UNREAD
@@ -98,21 +101,23 @@ def _reachable_names(trainer: Any) -> Iterator[str]:
 def _names_in(code: CodeType) -> Iterator[str]:
     """Yield the globals and attributes that ``code`` uses, also as strings for ``getattr``."""
     yield from code.co_names
-    for step in get_instructions(code):
-        if iscode(value := step.argval):
+    for instruction in get_instructions(code):
+        if iscode(value := instruction.argval):
             yield from _names_in(value)
-        elif step.opname == "LOAD_CONST" and isinstance(value, str) and value.isidentifier():
+        elif instruction.opname == "LOAD_CONST" and isinstance(value, str) and value.isidentifier():
             yield value
-        elif (step.opname == "IMPORT_NAME" and not _is_library(value)) or "import_module" in step.argrepr:
-            yield _UNREAD
+        else:
+            imports_unread_code = instruction.opname == "IMPORT_NAME" and not _is_library(value)
+            if imports_unread_code or "import_module" in instruction.argrepr:
+                yield _UNREAD
 
 
 def _values_of(names: set[str], scopes: list[dict[str, Any]]) -> Iterator[Any]:
     """Yield what ``names`` mean in the scopes, and in the modules that they name, as in ``utils.collect``."""
     scopes = [*scopes, {name: sys.modules.get(name) for name in names if _is_library(name)}]
     for scope in scopes:
-        for found in map(scope.get, names):
-            if not issubclass(type(found), ModuleType):
-                yield found
-            elif all(vars(found) is not known for known in scopes):
-                scopes.append(vars(found))
+        for value in map(scope.get, names):
+            if not issubclass(type(value), ModuleType):
+                yield value
+            elif all(vars(value) is not known for known in scopes):
+                scopes.append(vars(value))  # The outer loop reaches this scope too.

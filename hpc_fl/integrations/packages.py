@@ -12,7 +12,8 @@ def import_framework(*names: str) -> Any:
     Raises:
         ModuleNotFoundError: If none is installed.
     """
-    usable = [name for name in names if sys.modules.get(name)] or [name for name in names if find_spec(name)]
+    imported = [name for name in names if sys.modules.get(name)]
+    usable = imported or [name for name in names if find_spec(name)]
     if not usable:
         raise ModuleNotFoundError(
             f"hpc_fl.integrations.{names[0]} needs the package {names[0]}: pip install {names[0]}",

@@ -22,9 +22,9 @@ _WRAPPERS: Final = re.compile(r"^(module\.|_orig_mod\.)+")
 
 def of_all_ranks(value: object, group: dist.ProcessGroup | None = None) -> list[Any]:
     """Return each rank's ``value`` (collective)."""
-    everyone: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(everyone, value, group)
-    return everyone
+    gathered: list[Any] = [None] * dist.get_world_size(group)
+    dist.all_gather_object(gathered, value, group)
+    return gathered
 
 
 class PartyTraining:
@@ -72,7 +72,7 @@ class PartyTraining:
 
     def differ(self, *values: object) -> bool:
         """Return whether the ranks have different ``values`` (collective)."""
-        return any(one != values for one in of_all_ranks(values))
+        return any(rank_values != values for rank_values in of_all_ranks(values))
 
     def begin(
         self, model: nn.Module, dataset: Any, own: Sequence[Any], folder: Path | None, step: int
@@ -88,12 +88,17 @@ class PartyTraining:
         """
         assert self._mesh is not None
         self.close()
-        self._model, self._own, self._steps, options = model, own, 0, dict(self._options)
-        self._trained = {name for name, one in model.named_parameters() if one.requires_grad}
+        self._model = model
+        self._own = own
+        self._steps = 0
+        self._trained = {name for name, param in model.named_parameters() if param.requires_grad}
+
+        options = dict(self._options)
         if folder is not None:
             options["state"] = self._load(folder, step)
         if self.method is DiLoCo:
-            options |= {"every": self.every} if self.every else {}
+            if self.every:
+                options["every"] = self.every
         elif "weight" not in options and options.get("topology") is None:
             if not hasattr(dataset, "__len__"):
                 raise ConfigError("weight: the data set has no length. Pass this party's weight.")
@@ -105,11 +110,13 @@ class PartyTraining:
         self._steps += 1
         self._is_merged = False
         self._unmerged = None
-        self._trained.update(name for name, one in self._model.named_parameters() if one.requires_grad)
+        self._trained.update(name for name, param in self._model.named_parameters() if param.requires_grad)
         if isinstance(self.outer, DiLoCo):
             self.outer.step()
-        elif self.outer is not None and (self._steps % self.every == 0 if self.every else ends_epoch):
-            self.outer.round()
+        elif self.outer is not None:
+            ends_round = self._steps % self.every == 0 if self.every else ends_epoch
+            if ends_round:
+                self.outer.round()
 
     def finish(self, *, before_checkpoint: bool = False) -> None:
         """Give all parties the same model, unless they have taken no step since the last call (collective).
@@ -146,20 +153,22 @@ class PartyTraining:
         assert self.outer is not None
         saved: dict[str, Any] = {"steps": self._steps, "outer": self.outer.state_dict()}
         saved["buffers"] = dict(self._model.named_buffers())
-        if leads := dist.get_rank() == self._leader():
+
+        is_leader = dist.get_rank() == self._leader()
+        if is_leader:
             self._trained.update(self.outer.changed_frozen())
         if together:  # The framework's one model may hold values that only another party has changed.
             self._trained.update(*of_all_ranks(self._trained))
-        if leads:
+        if is_leader:
             parameters = self._model.named_parameters()
-            saved["trained"] = {name: one.detach() for name, one in parameters if name in self._trained}
+            saved["trained"] = {name: param.detach() for name, param in parameters if name in self._trained}
         return saved
 
     def save(self, folder: Path, step: int, *, together: bool = False) -> None:
         """Write this rank's file, collectively if ``together``. A party's first rank adds the optimiser."""
         saved = (self._unmerged or self._state(together=together)) | {"step": step}
         if dist.get_rank() == self._leader():
-            saved["own"] = [one.state_dict() for one in self._own]
+            saved["own"] = [stateful.state_dict() for stateful in self._own]
         folder.mkdir(parents=True, exist_ok=True)
         torch.save(saved, folder / f"rank_{dist.get_rank()}.pt")
 
@@ -169,21 +178,24 @@ class PartyTraining:
         rank = dist.get_rank()
         world = dist.get_world_size()
         parties, size = self._mesh.shape
+
         # The last rank adds the files of any further ranks. Each rank may see only its node's files.
-        own = [_saved_as_leader(folder, rank, step)]
-        while rank == world - 1 and own[-1] is not None:
-            own.append(_saved_as_leader(folder, rank + len(own), step))
-        found = [leads for part in of_all_ranks(own) for leads in part]
-        ranks = len(found) - found.count(None)
-        leaders = found.count(True)
-        is_damaged = not leaders or ranks % leaders or None in found[:ranks]  # The load reports that.
+        local_flags = [_saved_as_leader(folder, rank, step)]
+        while rank == world - 1 and local_flags[-1] is not None:
+            local_flags.append(_saved_as_leader(folder, rank + len(local_flags), step))
+        was_leader = [flag for rank_flags in of_all_ranks(local_flags) for flag in rank_flags]
+
+        ranks = len(was_leader) - was_leader.count(None)
+        leaders = was_leader.count(True)
+        is_damaged = not leaders or ranks % leaders or None in was_leader[:ranks]  # The load reports that.
         if is_damaged or (leaders, ranks) == (parties, world):
             return
+
         message = (
             f"{folder} holds the states of {describe_layout([ranks // leaders] * leaders)}, but this run has "
             f"{describe_layout([size] * parties)}."
         )
-        has_states = ranks >= world and all(found[leader] for leader in self._mesh.mesh[:, 0].tolist())
+        has_states = ranks >= world and all(was_leader[leader] for leader in self._mesh.mesh[:, 0].tolist())
         if self.method is not DiLoCo or not has_states:
             raise CheckpointError(
                 f"{message} The folder cannot be loaded. Use the saved layout, or move the folder away to "
@@ -203,13 +215,14 @@ class PartyTraining:
             )
             return None
         self._check_layout(folder, step)
+
         fault = ""
         try:
             files = (folder / f"rank_{rank}.pt" for rank in dict.fromkeys((dist.get_rank(), self._leader())))
             loaded = [torch.load(file, "cpu", weights_only=True) for file in files]
-            mine = loaded[0]
-            leaders = loaded[-1]
-            if mine["step"] != step or "own" not in leaders:
+            rank_state = loaded[0]
+            leader_state = loaded[-1]
+            if rank_state["step"] != step or "own" not in leader_state:
                 fault = "it is of another step or of other parties"
         except Exception as error:  # torch.load raises whatever its unpickler meets.
             fault = f"{type(error).__name__}: {error}"
@@ -218,14 +231,15 @@ class PartyTraining:
                 f"{folder} cannot be loaded ({fault or 'see another rank'}). Resume with the same ranks and "
                 "parties, or delete that folder to start all parties from the checkpoint's one model."
             )
-        if self.differ(sorted(leaders["trained"])):
+
+        if self.differ(sorted(leader_state["trained"])):
             warnings.warn(
                 "Some parameters had changed in only some parties. The others resume with the values in the "
                 "checkpoint's one model.",
                 RuntimeWarning,
                 stacklevel=2,
             )
-        return self._restore(mine, leaders)
+        return self._restore(rank_state, leader_state)
 
     def _restore(self, mine: dict[str, Any], leaders: dict[str, Any]) -> Any:
         """Apply the files of this rank and of its party's first rank, and return the state of ``outer``."""
@@ -236,14 +250,16 @@ class PartyTraining:
         if values.keys() - tensors.keys():
             # Under srun, earlier releases had no DDP wrapper, and each rank saved as the first of its party.
             names = {_WRAPPERS.sub("", name): name for name in tensors}
-            values = {names[_WRAPPERS.sub("", name)]: one for name, one in values.items()}
+            values = {names[_WRAPPERS.sub("", name)]: value for name, value in values.items()}
             rank = self._mesh.get_local_rank("inside")
-            outer = {re.sub("_rank_0$", f"_rank_{rank}", key): one for key, one in outer.items()}
-        for name, one in values.items():
-            tensors[name].copy_(one)
-        self._steps, self._trained = mine["steps"], self._trained | set(values)
-        for one, state in zip(self._own, leaders["own"], strict=True):
-            one.load_state_dict(state)
+            outer = {re.sub("_rank_0$", f"_rank_{rank}", key): value for key, value in outer.items()}
+
+        for name, value in values.items():
+            tensors[name].copy_(value)
+        self._steps = mine["steps"]
+        self._trained = self._trained | set(values)
+        for stateful, state in zip(self._own, leaders["own"], strict=True):
+            stateful.load_state_dict(state)
         return outer
 
 

@@ -24,14 +24,14 @@ def fixed_seed() -> Iterator[None]:
 
 def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
     """Return one hash of the batches of a party's ranks (collective in the party)."""
-    own = blake2b()
+    rank_hash = blake2b()
     with fixed_seed():  # A collator may mask tokens at random.
         try:
             for part in chain.from_iterable(map(_contents, batches)):
-                own.update(part)
+                rank_hash.update(part)
         except Exception:  # What cannot be compared counts as the party's own, so that no row is skipped.
-            own.update(str(dist.get_rank()).encode())
-    return blake2b(b"".join(of_all_ranks(own.digest(), inside))).digest()
+            rank_hash.update(str(dist.get_rank()).encode())
+    return blake2b(b"".join(of_all_ranks(rank_hash.digest(), inside))).digest()
 
 
 def _contents(value: Any) -> Iterator[bytes]:
@@ -40,8 +40,9 @@ def _contents(value: Any) -> Iterator[bytes]:
     elif isinstance(value, np.ndarray):
         yield value.tobytes()
     elif isinstance(value, Mapping | list | tuple):
-        for one in value.values() if isinstance(value, Mapping) else value:
-            yield from _contents(one)
+        items = value.values() if isinstance(value, Mapping) else value
+        for item in items:
+            yield from _contents(item)
     elif isinstance(value, str | bytes | int | float | None):
         yield repr(value).encode()
     else:

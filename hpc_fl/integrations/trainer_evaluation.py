@@ -25,12 +25,12 @@ UNDIVIDED: Final = "hpc_fl_undivided"
 @contextmanager
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Set an attribute for the duration of the block."""
-    before = getattr(owner, name)
+    original = getattr(owner, name)
     setattr(owner, name, value)
     try:
         yield
     finally:
-        setattr(owner, name, before)
+        setattr(owner, name, original)
 
 
 class PartyEvaluation:
@@ -56,17 +56,22 @@ class PartyEvaluation:
         options = dict(zip(("eval_dataset", "ignore_keys", "metric_key_prefix"), args, strict=False)) | kwargs
         given = options.pop("eval_dataset", None)
         sets = self._trainer.eval_dataset if given is None else given
-        own = {"": given}
+
+        # The argument for evaluate() by the suffix of each set's metrics: the set, or the trainer's key.
+        local_sets = {"": given}
         if isinstance(sets, dict):
-            own = {f"_{name}": name if given is None else one for name, one in sets.items()}
-        everyone = of_all_ranks(list(own))
-        if all(suffixes == list(own) for suffixes in everyone):
+            local_sets = {
+                f"_{name}": name if given is None else named_set for name, named_set in sets.items()
+            }
+        suffixes_by_rank = of_all_ranks(list(local_sets))
+        if all(suffixes == list(local_sets) for suffixes in suffixes_by_rank):
             return evaluate(*args, **kwargs)
+
         metrics = {}
         prefix = options.pop("metric_key_prefix", "eval")
-        for suffix in dict.fromkeys(chain(*everyone)):
-            with replaced(self, "_lacks_set", suffix not in own):
-                dataset = own.get(suffix, next(iter(own.values())))
+        for suffix in dict.fromkeys(chain(*suffixes_by_rank)):
+            with replaced(self, "_lacks_set", suffix not in local_sets):
+                dataset = local_sets.get(suffix, next(iter(local_sets.values())))
                 metrics.update(evaluate(dataset, metric_key_prefix=prefix + suffix, **options))
         return metrics
 
@@ -74,17 +79,21 @@ class PartyEvaluation:
         self, loop: Callable[..., Any], dataloader: Any, description: str, *args: Any, **kwargs: Any
     ) -> Any:
         trainer = self._trainer
-        name = kwargs.get("metric_key_prefix", "")
+        prefix = kwargs.get("metric_key_prefix", "")
         as_objects = trainer.args.eval_use_gather_object
-        is_own = self._differ(self._lacks_set) or self._is_own(dataloader, name)
+        is_own = self._differ(self._lacks_set) or self._is_own(dataloader, prefix)
         if as_objects and not is_own:
             return loop(dataloader, description, *args, **kwargs)
+
         group = self._inside if is_own else None
         receivers = group if description == "Prediction" else None
         batches = [] if self._lacks_set else self._batches(dataloader, group)
         steps = _Lockstep(trainer, dataloader, batches, receivers)
-        whole = getattr(dataloader, UNDIVIDED, None)
-        gets_no_rows = receivers is not None and _TRANSFORMERS.trainer_utils.has_length(whole) and not whole
+
+        undivided = getattr(dataloader, UNDIVIDED, None)
+        gets_no_rows = (
+            receivers is not None and _TRANSFORMERS.trainer_utils.has_length(undivided) and not undivided
+        )
         gather = partial(steps.gather, repeats=trainer.args.eval_batch_size, as_objects=as_objects)
         with (
             replaced(trainer.accelerator, "gather", steps.gather),
@@ -103,10 +112,11 @@ class PartyEvaluation:
             return True
         if isinstance(dataset, Iterator):
             return True  # Hashing would use it up.
+
         # Trainer copies a Hugging Face data set for each evaluation, but the copies have one fingerprint.
         source = getattr(dataset, "_fingerprint", dataset)
-        (known, digest) = self._digests.get(name, ("", b""))
-        is_known = source is known or (isinstance(source, str) and source == str(known))
+        last_source, digest = self._digests.get(name, ("", b""))
+        is_known = source is last_source or (isinstance(source, str) and source == str(last_source))
         if self._differ(is_known) or not is_known:
             digest = party_digest(self._batches(loader, self._inside), self._inside)
             self._digests[name] = source, digest
@@ -121,15 +131,15 @@ class PartyEvaluation:
             return chain(prepared)
         if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
             return islice(chain(loader), rank, None, ranks)  # With chain, the loader starts only when used.
+
         sampler = loader.batch_sampler
         if self._trainer.accelerator.split_batches and loader.batch_size:
             sampler = BatchSampler(loader.sampler, max(1, loader.batch_size // ranks), loader.drop_last)
         with fixed_seed():
             indices = list(islice(sampler, rank, None, ranks))
         kept = "collate_fn", "num_workers", "pin_memory", "worker_init_fn", "multiprocessing_context"
-        return DataLoader(
-            loader.dataset, batch_sampler=indices, **{one: getattr(loader, one) for one in kept}
-        )
+        options = {name: getattr(loader, name) for name in kept}
+        return DataLoader(loader.dataset, batch_sampler=indices, **options)
 
 
 def _prepare(prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs: Any) -> Any:
@@ -184,13 +194,15 @@ class _Lockstep:
 
     def _or_training_batch(self, spare: Any) -> Any:
         """Return ``spare``, or else own training rows with the other ranks' columns (collective)."""
-        columns = next(filter(None, of_all_ranks(isinstance(spare, Mapping) and list(spare))), None)
+        local_columns = isinstance(spare, Mapping) and list(spare)
+        columns = next(filter(None, of_all_ranks(local_columns)), None)
         rows = self._trainer.train_dataset
         # Reading from a stream could take rows away from the training.
         if spare is None and columns and rows is not None and not isinstance(rows, IterableDataset):
             batch = _any_batch(self._trainer.get_test_dataloader(rows))
             if isinstance(batch, Mapping) and set(columns) <= set(batch):
                 spare = {name: batch[name] for name in columns}
+
         if ranks := [rank for rank, lacks in enumerate(of_all_ranks(spare is None)) if lacks]:
             raise ConfigError(
                 f"The ranks {ranks} have no row to evaluate, and no indexable training set with the same "
@@ -205,22 +217,26 @@ class _Lockstep:
         self.end_of_dataloader = not self._anywhere(batch is not None)
         if not self.end_of_dataloader and self._anywhere(spare is None):
             spare = self._or_training_batch(spare)
+
         self._accelerator.gradient_state._add_dataloader(self)
         try:
             while not self.end_of_dataloader:
-                following = next(batches, None)
-                self.end_of_dataloader = not self._anywhere(following is not None)
+                next_batch = next(batches, None)
+                self.end_of_dataloader = not self._anywhere(next_batch is not None)
                 self._rows = 0 if batch is None else _TRANSFORMERS.trainer_pt_utils.find_batch_size(batch)
                 yield _ACCELERATE.utils.send_to_device(
                     spare if batch is None else batch, self._accelerator.device
                 )
-                batch = following
+                batch = next_batch
         finally:
             self._rows = None
             self._accelerator.gradient_state._remove_dataloader(self)
 
     def gather(self, tensor: Any, repeats: int | None = None, *, as_objects: bool = False) -> Any:
-        """Concatenate the ranks' nested tensors. Trainer ``repeats`` even a short batch's loss that often."""
+        """Concatenate the ranks' nested tensors.
+
+        Trainer repeats a batch's loss ``repeats`` times, even for a short batch. The surplus is dropped.
+        """
         if as_objects and isinstance(tensor, list):
             return list(chain(*of_all_ranks([] if self._rows == 0 else tensor, self._receivers)))
         return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
@@ -229,10 +245,12 @@ class _Lockstep:
         values = values if values.ndim else values[None]
         if self._rows == 0 or values.shape == (repeats,):
             values = values[: self._rows]
+
+        # all_gather needs equal shapes, so each rank pads its rows to the largest count.
         counts = torch.cat(self._all_gather(torch.tensor([len(values)], device=values.device))).tolist()
         padded = values.new_zeros((max(1, *counts), *values.shape[1:]))
         padded[: len(values)] = values
-        return torch.cat([one[:count] for one, count in zip(self._all_gather(padded), counts, strict=True)])
+        return torch.cat([part[:count] for part, count in zip(self._all_gather(padded), counts, strict=True)])
 
     def _all_gather(self, values: Tensor) -> list[Tensor]:
         parts = [torch.empty_like(values) for _ in range(dist.get_world_size(self._receivers))]

@@ -18,6 +18,7 @@ def _connect_like_torchrun(ranks: int, *, on_cpu: bool) -> None:
     """Start torch.distributed, and set the environment variables that Accelerate reads (collective)."""
     if not dist.is_initialized():
         party_mesh(ranks, device="cpu" if on_cpu else None)
+
     rank = dist.get_rank()
     hosts = of_all_ranks(os.environ.get("SLURMD_NODENAME") or socket.gethostname())
     variables = {"RANK": rank, "WORLD_SIZE": len(hosts), "MASTER_ADDR": hosts[0]}
@@ -52,6 +53,7 @@ def span_all_ranks(trainer: Any) -> None:
     launch = sized_launch()
     if launch is None or launch.size == 1 or args.world_size > 1:
         return
+
     args.use_cpu = args.device.type == "cpu"  # Accelerate connects CPUs only on request.
     _connect_like_torchrun(launch.size, on_cpu=args.use_cpu)
     vars(args).pop("_setup_devices", None)  # The next use of this cached property sets up Accelerate again.
@@ -61,6 +63,7 @@ def span_all_ranks(trainer: Any) -> None:
             f"Trainer sees {args.world_size} of the {launch.size} ranks of {launch.by}, so it would train "
             "without DDP. Start the script with torchrun."
         )
+
     trainer.create_accelerator_and_postprocess()
     trainer._train_batch_size = args.train_batch_size  # It was that of DataParallel on all GPUs of the node.
     trainer.state.is_world_process_zero = trainer.is_world_process_zero()

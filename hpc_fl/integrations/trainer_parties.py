@@ -36,6 +36,7 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
                     return {**handler.to_kwargs(), "process_group": inside}
 
             accelerator.ddp_handler = InsideParty(**vars(handler))
+
         if training.has_own_data and trainer.args.world_size > 1:
             trainer.get_train_dataloader = partial(self._party_loader, trainer.get_train_dataloader)
         if trainer.args.world_size > 1:
@@ -142,11 +143,14 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
                 "The parties' epochs differ in length, but Trainer needs all ranks at the same step. Set "
                 'max_steps, pass every= to federate, and evaluate, log and save by "steps".'
             )
+
         checkpoint = self._checkpoint
         self._checkpoint = None
         folder = Path(checkpoint, _PARTIES) if checkpoint and state.global_step else None
-        own = filter(None, (trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler))
-        training.begin(trainer.model_wrapped, trainer.train_dataset, list(own), folder, state.global_step)
+        party_objects = list(
+            filter(None, (trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler))
+        )
+        training.begin(trainer.model_wrapped, trainer.train_dataset, party_objects, folder, state.global_step)
         if not self._has_steps_left():
             training.finish()
 

@@ -78,7 +78,7 @@ class TrainingCompression:
         return [self.bytes_sent, self.dense_bytes]
 
     def _count_from(self, counts: Sequence[int] = (0, 0)) -> None:
-        self._offsets = (0, 0)
+        self._offsets = (0, 0)  # The properties below include the offsets.
         self._offsets = (counts[0] - self.bytes_sent, counts[1] - self.dense_bytes)
 
     def _use(self, models: Iterable[CompressedModel]) -> None:
@@ -123,7 +123,8 @@ def require_exchange(optimizer: Optimizer, models: Iterable[CompressedModel]) ->
     if sum(model.note_step(optimizer) for model in models):
         return
     # torch.distributed.checkpoint creates an optimiser's state by a step on zeros.
-    if any(one.grad is not None and is_nonzero(local_part(one.grad)) for one in parameters_of(optimizer)):
+    parameters = parameters_of(optimizer)
+    if any(param.grad is not None and is_nonzero(local_part(param.grad)) for param in parameters):
         raise ModelError(
             f"Gradient compression was requested, but {type(optimizer).__name__} steps without a compressed "
             "exchange since its last step. Run the forward pass through the wrapper that the framework has "

@@ -100,7 +100,7 @@ def _require_plain_trainer(trainer: Any, caller: str) -> None:
             'Install a release that has it: pip install "transformers>=5,<6"'
         )
     for kind, name in ((CompressionCallback, "compress"), (PartyCallback, "federate")):
-        if any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
+        if any(isinstance(callback, kind) for callback in trainer.callback_handler.callbacks):
             raise ModelError(f"{name} was already called on this trainer. Keep the result of the first call.")
 
 
