@@ -47,7 +47,7 @@ def correction_of(
 
 
 def format_of(compression: type[Compressor] | Encoding) -> str:
-    """Return a text that all ranks must share. It omits the rounding, in which a newcomer may differ."""
+    """Return a text that all ranks must share. It omits a method's rounding, as a newcomer's may differ."""
     if isinstance(compression, Compensated):
         suffix = "" if compression.compensates else " without delay compensation"
         return f"{compression.using(compression.method.evenly_spaced())}{suffix}"
