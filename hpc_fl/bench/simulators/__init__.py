@@ -38,12 +38,18 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         if name in names
     }
     computing = {name: count for name, count in rounds.items() if not JOBS[name].sleeps}
-    needed = PEERS if computing or "mnist" in names else ["pfl"] * ("device" in names)
+
+    needed: Sequence[str] = ()
+    if computing or "mnist" in names:
+        needed = PEERS
+    elif "device" in names:
+        needed = ["pfl"]
     peers = [name for name in opts.names("peers", dict.fromkeys(PEERS)) if name in needed]
     pythons = {"hpc_fl": sys.executable} | {name: f"{opts[name]}/bin/python" for name in peers}
     for name, python in pythons.items():
         if not Path(python).exists():
             raise ConfigError(f"{name}: {python} is missing; run bash scripts/install_baseline.sh {name}")
+
     with NetLab(1) as lab:
         if "mnist" in names:
             yield _time_recipe(lab, pythons, opts)
@@ -64,26 +70,34 @@ def _time_recipe(lab: NetLab, pythons: Mapping[str, str], opts: BenchmarkOptions
     data = str(Path(opts["data"]).absolute())
     rounds = opts.number("rounds", 5) if opts["rounds"] else MNIST.rounds
     layouts = {"one": (1, 1), "threads": (1, cores), "workers": (cores, 1)}
-    found: dict[Setting, list[Mapping[str, float]]] = {
+    results: dict[Setting, list[Mapping[str, float]]] = {
         (name, *layouts[layout]): [] for name in pythons for layout in opts.names("layouts", layouts)
     }
-    turns = {f"{_label(one)}, turn {turn + 1}": one for turn in range(opts.number("turns")) for one in found}
+    turns: dict[str, Setting] = {}
+    for turn in range(opts.number("turns")):
+        for setting in results:
+            turns[f"{_label(setting)}, turn {turn + 1}"] = setting
+
     for setting in track(turns):
-        found[setting].append(
+        results[setting].append(
             run_on_host(measure, pythons[setting[0]], setting, data, rounds, lab=lab, host=1)
         )
-    return list(compare(found))
+    return list(compare(results))
 
 
 def compare(found: Mapping[Setting, Sequence[Mapping[str, float]]]) -> Iterator[Record]:
     """Set the medians of hpc_fl's fastest setting against every other. The best peers are the targets."""
-    medians = {key: {one: median(run[key] for run in runs) for one, runs in found.items()} for key in _UNITS}
-    ours = min((one for one in found if one[0] == "hpc_fl"), key=medians["round"].__getitem__)
+    medians = {
+        key: {setting: median(run[key] for run in runs) for setting, runs in found.items()} for key in _UNITS
+    }
+    ours = min((setting for setting in found if setting[0] == "hpc_fl"), key=medians["round"].__getitem__)
     targets = {"training": (PEERS, TARGET), "round": (PEERS, TARGET), "memory": (("flwr",), 1.0)}
     for key, values in medians.items():
         peers, target = targets.get(key, ((), None))
-        best = min((one for one in found if one[0] in peers), key=values.__getitem__, default=None)
-        for other in (one for one in found if one != ours):
+        best = min(
+            (setting for setting in found if setting[0] in peers), key=values.__getitem__, default=None
+        )
+        for other in (setting for setting in found if setting != ours):
             yield Record.of(
                 key, values[ours], _label(other), values[other], target if other == best else None,
                 unit=_UNITS[key], ranks=ours[1], threads=ours[2],

@@ -24,7 +24,7 @@ def _fit(message: Any, _context: Any) -> Any:
     task = message.content["config"]
     run = Run(task["data"], name=task["name"])
     model = _loaded(run, message.content["arrays"])
-    (x, y) = run.party(task["party"])
+    x, y = run.party(task["party"])
     optimizer = torch.optim.SGD(model.parameters(), run.job.rate)
     batch = run.job.batch
     for images, labels in zip(torch.split(x, batch), torch.split(y, batch), strict=True):
@@ -36,7 +36,8 @@ def _fit(message: Any, _context: Any) -> Any:
 
 
 def _serve(run: Run, grid: Any) -> None:
-    cohorts, rule = run.cohorts(), strategy.FedAvg(fraction_evaluate=0)
+    cohorts = run.cohorts()
+    rule = strategy.FedAvg(fraction_evaluate=0)
     nodes, _ = sample_nodes(grid, PARTIES, run.job.cohort)
 
     def instruct(round_: int, arrays: Any, *_: Any) -> list[Any]:

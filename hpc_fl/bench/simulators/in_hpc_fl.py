@@ -34,10 +34,11 @@ class _Clock(Callback):
 
 def main(run: Run) -> None:
     """Train on this rank."""
-    own = {"rounds": run.rounds, "data": {"name": "mnist", "root": run.data, "verify": False}}
-    config = make_config(SETTINGS | own if run.is_mnist else settings(run.name, run.rounds))
+    mnist_keys = {"rounds": run.rounds, "data": {"name": "mnist", "root": run.data, "verify": False}}
+    config = make_config(SETTINGS | mnist_keys if run.is_mnist else settings(run.name, run.rounds))
     train(config, run_dir=run.folder / "run", callbacks=[_Clock(run)])
-    run.save(0 if (launch := runtime.launched()) is None else launch.rank)
+    launch = runtime.launched()
+    run.save(0 if launch is None else launch.rank)
 
 
 if __name__ == "__main__":

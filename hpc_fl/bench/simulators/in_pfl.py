@@ -30,13 +30,14 @@ class _Module(nn.Sequential):
 
 def main(run: Run) -> None:
     """Train in this worker."""
-    module, clock = _Module(run.model()), TrainingProcessCallback()
+    module = _Module(run.model())
+    clock = TrainingProcessCallback()
 
     def evaluate(*_: Any, **__: Any) -> tuple[bool, Any]:
         run.trained()
         if run.is_mnist:
-            own = correct(module, run.data, distributed.global_rank, distributed.world_size)
-            run.evaluated(float(distributed.all_reduce([own[None]])[0]))
+            accuracy_term = correct(module, run.data, distributed.global_rank, distributed.world_size)
+            run.evaluated(float(distributed.all_reduce([accuracy_term[None]])[0]))
         return False, Metrics()
 
     clock.after_central_iteration = evaluate
@@ -48,6 +49,7 @@ def main(run: Run) -> None:
     job = run.job
     weights = dict(enumerate(job.pfl_weights()[run.weights].tolist())) if run.weights else None
     parties = FederatedDataset(lambda party: Dataset(run.party(party)), drawn.__next__, weights)
+
     FederatedAveraging().run(
         NNAlgorithmParams(run.rounds, run.rounds, job.cohort, None),
         SimulatedBackend(parties, None),

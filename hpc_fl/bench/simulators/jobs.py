@@ -88,7 +88,7 @@ class SleepingLinear(nn.Linear):
 class _Lstm(nn.Module):
     def __init__(self, features: int) -> None:
         super().__init__()
-        self.lstm = nn.LSTM(features, 256, 2, batch_first=True)
+        self.lstm = nn.LSTM(features, hidden_size=256, num_layers=2, batch_first=True)
         self.head = nn.Linear(256, _CLASSES)
 
     def forward(self, x: Tensor) -> Any:
@@ -127,7 +127,7 @@ def arrays(name: str) -> tuple[Array, Array]:
 
 def dataset(name: str) -> Dataset:
     """Return a job's data for hpc_fl."""
-    (x, y) = arrays(name)
+    x, y = arrays(name)
     job = JOBS[name]
     owners = np.repeat(np.arange(job.parties), job.sizes)
     return from_arrays(name, x, y, x[:_TEST_SAMPLES], y[:_TEST_SAMPLES], groups=owners)

@@ -28,7 +28,7 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
 
     Call this in a network namespace, and in a PID namespace, whose other processes all count as the runs'.
     """
-    (name, workers, threads) = setting
+    name, workers, threads = setting
     peak = 0
     with tempfile.TemporaryDirectory() as folder:
         command = [python, "-m", f"{__package__}.in_{name}", json.dumps(runs), folder]
@@ -36,20 +36,23 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
             command = mpirun_command(workers, command)
         elif workers > 1 and name == "pfl":
             command[1:1] = ["-m", "torch.distributed.run", f"--nproc-per-node={workers}"]
-        own = {"OMP_NUM_THREADS": str(threads), "WORKERS": str(workers), "FLWR_HOME": folder}
-        variables = environment() | _NO_TELEMETRY | own | {"GLOO_SOCKET_IFNAME": "lo"}
+        layout = {"OMP_NUM_THREADS": str(threads), "WORKERS": str(workers), "FLWR_HOME": folder}
+        variables = environment() | _NO_TELEMETRY | layout | {"GLOO_SOCKET_IFNAME": "lo"}
         if name in PEERS:
             variables["GOMP_SPINCOUNT"] = "300000"  # OpenMP's default, which importing hpc_fl would lower
+
         with subprocess.Popen(command, env=variables, stdout=sys.stderr) as process:
             # Sampling takes time from the workers, and only the recipe reports its memory.
             while runs[0]["name"] == "mnist" and process.poll() is None:
-                pids = {path.name for path in Path("/proc").glob("[0-9]*")} - {
-                    Path("/proc/self").resolve().name
-                }
+                pids = {path.name for path in Path("/proc").glob("[0-9]*")}
+                pids = pids - {Path("/proc/self").resolve().name}
                 peak = max(peak, sum(map(memory_share_of, pids)))
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(1)
         if process.returncode:
             sys.exit(process.returncode)
+
         files = [sorted(Path(folder).glob(f"{index}/rank*.json")) for index in range(len(runs))]
-        return [[json.loads(file.read_text()) | {"memory": peak / 1e9} for file in some] for some in files]
+        return [
+            [json.loads(file.read_text()) | {"memory": peak / 1e9} for file in by_rank] for by_rank in files
+        ]

@@ -34,8 +34,8 @@ def make_model() -> nn.Module:
 @cache
 def samples(data: str, party: int | None) -> tuple[Tensor, ...]:
     """Return the images and labels of a party, or with None the test set."""
-    both = mnist(data, verify=False)
-    source, first, step = (both.test, 0, 1) if party is None else (both.train, party, PARTIES)
+    dataset = mnist(data, verify=False)
+    source, first, step = (dataset.test, 0, 1) if party is None else (dataset.train, party, PARTIES)
     return tuple(map(torch.from_numpy, source.rows(np.arange(first, len(source), step))))
 
 
@@ -51,9 +51,8 @@ def correct(model: nn.Module, data: str, rank: int = 0, ranks: int = 1) -> Tenso
     """Return one rank's term of the test accuracy."""
     x, y = samples(data, None)
     batches = [*zip(torch.split(x, 1000), torch.split(y, 1000), strict=True)][rank::ranks]
-    return torch.tensor(
-        sum(int((model(some).argmax(1) == labels).sum()) for some, labels in batches) / len(y)
-    )
+    hits = sum(int((model(images).argmax(1) == labels).sum()) for images, labels in batches)
+    return torch.tensor(hits / len(y))
 
 
 @dataclass
@@ -114,7 +113,7 @@ class Run:
         self._samples.append(jobs.SleepingLinear.samples)
 
     def evaluated(self, accuracy: float) -> None:
-        """Note that it has been evaluated."""
+        """Note that a round's global model has been evaluated."""
         self._moments.append(time.perf_counter())
         self._accuracy = accuracy
 

@@ -49,9 +49,10 @@ def race(
             seconds[run.name].setdefault(label, []).append(mean)
             say(f"turn {turn + 1}, {_case(run.name)}, {label}: {format_value(mean, 's')}")
             if framework == "hpc_fl" and run.job.sleeps and not turn:
-                yield balance(run, [one["samples"] for one in by_rank])
-    for name, found in seconds.items():
-        yield from against_peers(name, {label: median(times) for label, times in found.items()}, workers)
+                yield balance(run, [result["samples"] for result in by_rank])
+
+    for name, by_label in seconds.items():
+        yield from against_peers(name, {label: median(times) for label, times in by_label.items()}, workers)
 
 
 def against_peers(name: str, seconds: Mapping[str, float], workers: int) -> Iterator[Record]:
@@ -67,9 +68,9 @@ def balance(run: Run, samples: Sequence[Sequence[int]]) -> Record:
     """Set the busiest rank against largest-first, given the counted samples (ranks, timed rounds)."""
     # The baseline does not call the engine's division, whose faults it would share.
     loads = np.zeros((run.rounds - 1, len(samples)))
-    for of_round, cohort in zip(loads, run.cohorts()[1:], strict=True):
+    for round_loads, cohort in zip(loads, run.cohorts()[1:], strict=True):
         for size in sorted(run.job.sizes[list(cohort)], reverse=True):
-            of_round[of_round.argmin()] += size
+            round_loads[round_loads.argmin()] += size
     busiest = float(np.max(samples, axis=0).mean())
     baseline = float(loads.max(axis=1).mean())
     fields = {"unit": "samples", "ranks": len(samples)}

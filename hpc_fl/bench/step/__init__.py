@@ -37,7 +37,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     cases = opts.names("case", _CASES)
     if opts["subjects"] not in SELECTIONS:
         raise ConfigError(f"subjects: got {opts['subjects']!r}, expected one of {', '.join(SELECTIONS)}")
-    if (in_lab := {"lab", "ddp", "hidden"} & {*cases}) and (reason := netns.unavailable_reason(opts["rate"])):
+    in_lab = {"lab", "ddp", "hidden"} & {*cases}
+    if in_lab and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out {', '.join(sorted(in_lab))}")
     for name in track({name: name for name in cases}):
         yield _CASES[name](opts, name)
@@ -85,11 +86,8 @@ def _in_lab(opts: BenchmarkOptions, _: str) -> list[Record]:
     with NetLab(hosts, opts["rate"]) as lab:
         results = _measure(opts, "mlp", lab, _ALONE, "dense", *_ENCODED, HOROVOD, DDP, POWERSGD)
     targets: list[tuple[str, str, float | None]] = [("dense", HOROVOD, 1.05)]
-    targets += [
-        (name, other, target)
-        for name in _ENCODED
-        for other, target in ((HOROVOD, 1 / 2.5), (POWERSGD, 1 / 2))
-    ]
+    for name in _ENCODED:
+        targets += [(name, HOROVOD, 1 / 2.5), (name, POWERSGD, 1 / 2)]
     targets += [(name, _ALONE, None) for name in ("dense", *_ENCODED)]
     title = f"mlp, {hosts} hosts, {opts['rate']}, a step"
     allowed = results[POWERSGD]["loss"] + _FIRST_LOSS / 100
@@ -113,7 +111,9 @@ def ddp_records(results: _Measured, title: str, ranks: int) -> list[Record]:
     best = min(BUILT_IN, key=lambda name: results[name]["seconds"])
     targets: list[tuple[str, str, float | None]] = [(name, DDP, None) for name in BUILT_IN]
     targets += [(DENSE, DDP, 1.05)]
-    targets += [(name, other, target) for name in COMPRESSED for other, target in ((DDP, 0.5), (best, 0.7))]
+    for name in COMPRESSED:
+        targets += [(name, DDP, 0.5), (name, best, 0.7)]
+
     differing = results[DENSE]["differing"]
     equal = Record(
         f"{DENSE}, weights that differ from DDP's", n=0, ranks=ranks, threads=1, seconds=differing,

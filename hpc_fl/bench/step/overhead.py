@@ -40,7 +40,12 @@ class _Encoder(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        layers = [nn.TransformerEncoderLayer(_WIDTH, 12, 4 * _WIDTH, 0.0, batch_first=True) for _ in range(6)]
+        layers = [
+            nn.TransformerEncoderLayer(
+                _WIDTH, nhead=12, dim_feedforward=4 * _WIDTH, dropout=0.0, batch_first=True
+            )
+            for _ in range(6)
+        ]
         self.layers = nn.Sequential(nn.Embedding(_WORDS, _WIDTH), *layers)
         self.head = nn.Linear(_WIDTH, _CLASSES)
 
@@ -103,8 +108,8 @@ def time_records(ranks: int, times: int, subjects: str = "all") -> list[Record]:
     seconds = run_worker(step_seconds, times, subjects, where=ranks)
     alone = seconds.pop(_ALONE)
     records = [
-        Record.of(f"encoder, a step, {name}", one, _ALONE, alone, _TIME_TARGETS.get(name), ranks=ranks)
-        for name, one in seconds.items()
+        Record.of(f"encoder, a step, {name}", took, _ALONE, alone, _TIME_TARGETS.get(name), ranks=ranks)
+        for name, took in seconds.items()
     ]
     case = f"encoder, a step, {_DEFAULT}"
     return [*records, Record.of(case, seconds[_DEFAULT], _DDP, seconds[_DDP], _DEFAULT_TARGET, ranks=ranks)]
@@ -117,7 +122,7 @@ def memory_records(per_node: int, nodes: int = 1, subjects: str = "all") -> list
     measure = partial(run_worker, peak_memory, where=ranks, variables={"MALLOC_MMAP_THRESHOLD_": "65536"})
     plain = measure(_DDP, nodes)
     records = []
-    for name in (one for one in SELECTIONS[subjects] if one.startswith("ddp.compress")):
+    for name in (subject for subject in SELECTIONS[subjects] if subject.startswith("ddp.compress")):
         peak = measure(name, nodes)
         target = _MEMORY_TARGETS.get(name)
         case = f"encoder, memory above DDP's, {name}"
@@ -162,4 +167,4 @@ def peak_memory(name: str, nodes: int) -> float:
         _period_of(name, transport)()
         peak = max_over_ranks(transport, resident()["VmHWM"])
     with torch.device("meta"):
-        return peak / sum(one.nbytes for one in _Encoder().parameters())
+        return peak / sum(param.nbytes for param in _Encoder().parameters())

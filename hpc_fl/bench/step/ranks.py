@@ -98,9 +98,9 @@ def _ours(compression: type[Compressor] | Encoding = hvd.Compression.none, *, ov
 
 
 def _horovod(model: nn.Module, batch: Batch) -> Step:
-    import horovod.torch as theirs
+    import horovod.torch as real_hvd
 
-    return _step(model, theirs.DistributedOptimizer(_sgd(model), model.named_parameters()), batch)
+    return _step(model, real_hvd.DistributedOptimizer(_sgd(model), model.named_parameters()), batch)
 
 
 def _ddp(wrap: Callable[[nn.Module], nn.Module]) -> Make:
@@ -144,11 +144,11 @@ def _running(name: str) -> Iterator[None]:
     if name != HOROVOD:
         yield
         return
-    import horovod.torch as theirs
+    import horovod.torch as real_hvd
 
-    theirs.init()
+    real_hvd.init()
     yield
-    theirs.shutdown()
+    real_hvd.shutdown()
 
 
 def measure(transport: Transport, kind: str, names: list[str], times: int) -> dict[str, StepTiming]:
@@ -163,14 +163,15 @@ def measure(transport: Transport, kind: str, names: list[str], times: int) -> di
             steps[name] = SUBJECTS[name](models[name], batch)
             for _ in range(3):
                 steps[name]()
+
     for _ in range(times):
         for name, step in steps.items():
             with _running(name):
                 step()
                 results[name] += [_timed(transport, step) for _ in range(_STEPS)]
     return {
-        name: StepTiming.of(several)._replace(differing=_differing(models[name], models.get(DDP)))
-        for name, several in results.items()
+        name: StepTiming.of(timings)._replace(differing=_differing(models[name], models.get(DDP)))
+        for name, timings in results.items()
     }
 
 
@@ -178,7 +179,7 @@ def _differing(model: nn.Module, reference: nn.Module | None) -> float:
     if reference is None:
         return math.nan
     pairs = zip(model.parameters(), reference.parameters(), strict=True)
-    return sum(int((one != other).sum()) for one, other in pairs)
+    return sum(int((param != expected).sum()) for param, expected in pairs)
 
 
 def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
@@ -189,6 +190,7 @@ def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
     transport.barrier()
     start = time.perf_counter()
     loss, after = step()
+    # The maximum of the negated values is their minimum, negated.
     slowest = np.array([time.perf_counter() - start, loss, -after])
     transport.allreduce(slowest, "max")
     return tuple(np.abs(slowest).tolist())
@@ -218,7 +220,7 @@ def measure_all(kind: str, names: list[str], times: int) -> dict[str, dict[str, 
     transport = runtime.start()
     with gloo_group(transport):
         results = latency(transport, names) if kind == "latency" else measure(transport, kind, names, times)
-    return {name: one._asdict() for name, one in results.items()}
+    return {name: timing._asdict() for name, timing in results.items()}
 
 
 _BATCH: Final = 32
@@ -241,6 +243,7 @@ def accuracy(options: dict[str, Any], steps: int, seed: int) -> float:
     model = cnn((1, 8, 8), 10)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     optimizer = hvd.DistributedOptimizer(optimizer, **options)
+
     torch.manual_seed(1000 * seed + hvd.rank())
     for _ in range(steps):
         batch = torch.randint(len(x), (_BATCH,))
@@ -249,6 +252,7 @@ def accuracy(options: dict[str, Any], steps: int, seed: int) -> float:
         optimizer.step()
     if "topology" in options:
         optimizer.consensus()
+
     x, y = _tensors(data.test.rows(np.arange(len(data.test))))
     with torch.no_grad():
         right: Tensor = model.eval()(x).argmax(1) == y

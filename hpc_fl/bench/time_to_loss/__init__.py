@@ -46,6 +46,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     if opts["case"] not in _CASES:
         raise ConfigError(f"case: got {opts['case']!r}, expected one of {', '.join(_CASES)}")
     _check(stages, rates, seeds, opts["figure"])
+
     experiment = Experiment.open(workload, replace(WORKLOADS[workload].default, **given), seeds, opts)
     experiment = replace(experiment, searches=opts["case"] == "search")
     outcomes = {}
@@ -56,6 +57,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         yield [curve_record(name, outcomes[name])]
     if "times" not in stages:
         return
+
     links = []
     for rate in track({f"step times at {rate}": rate for rate in rates}):
         links.append(_link(experiment, outcomes, rate))
@@ -125,7 +127,7 @@ def _confirm(experiment: Experiment, link: Link) -> list[Record]:
     if (fastest := link.fastest()) is None:
         return []
     method = fastest[0]
-    outcome = link.outcome(fastest[0])
+    outcome = link.outcome(method)
     point = crossing(outcome.curves[0], outcome.target)
     assert point is not None
     key = experiment.key(link.rate, method, outcome.setting, seed=experiment.seeds[0], steps=point.step)

@@ -131,7 +131,7 @@ class Experiment:
     @property
     def curve_names(self) -> Sequence[str]:
         """The curves that are compared."""
-        return CURVES if self.searches else [one.curve for one in WORKLOADS[self.workload].known]
+        return CURVES if self.searches else [setting.curve for setting in WORKLOADS[self.workload].known]
 
     @staticmethod
     def key(rate: str, method: str, setting: Setting, **run: int) -> dict[str, Any]:
@@ -142,7 +142,7 @@ class Experiment:
         """Return the outcome of the curve ``name``, whose runs ``train`` carries out."""
         workload = WORKLOADS[self.workload]
         if not self.searches:
-            known = {one.curve: one for one in workload.known}
+            known = {setting.curve: setting for setting in workload.known}
             return outcome_at(known[name], known[DENSE], self.task, self.seeds, train)
         return outcome_of(name, workload.starts.get(name, {}), workload.lr, self.task, self.seeds, train)
 

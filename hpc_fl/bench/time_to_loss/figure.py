@@ -45,15 +45,21 @@ def _panel(axis: Axes, link: Link) -> None:
         steps, losses = zip(*_mean_curve(link.outcome(name).curves), strict=True)
         seconds = link.seconds(name)
         ours = METHODS[name].ours
-        line = ":" if name == FREE else "-" if ours else "--"
+        if name == FREE:
+            line = ":"
+        elif ours:
+            line = "-"
+        else:
+            line = "--"
         style: dict[str, Any] = {"color": colours[name], "linewidth": 2.2 if ours else 1.4}
         style["zorder"] = 2 if ours else 3  # The dense curves nearly coincide, so dashes are in front.
-        label = f"{name}: {'not reached' if seconds is None else f'{seconds:.0f} s'}"
+        label = f"{name}: not reached" if seconds is None else f"{name}: {seconds:.0f} s"
         axis.plot([link.timings[name].until(step) for step in steps], losses, line, label=label, **style)
         if seconds is not None:
             axis.plot(
                 seconds, target, "o", color=colours[name], markeredgecolor="white", markersize=8, zorder=4
             )
+
     axis.axhline(target, color=INK, linewidth=0.8)
     place = axis.get_yaxis_transform()
     axis.annotate("target", (0.01, target), (0, -11), xycoords=place, textcoords="offset points")
@@ -62,9 +68,8 @@ def _panel(axis: Axes, link: Link) -> None:
     )
     axis.margins(y=0.08)
     low, high = axis.get_xlim()
-    ticks = [
-        tick for power in range(-3, 6) for one in (1, 2, 5) if low <= (tick := one * 10.0**power) <= high
-    ]
+    round_numbers = [digit * 10.0**power for power in range(-3, 6) for digit in (1, 2, 5)]
+    ticks = [tick for tick in round_numbers if low <= tick <= high]
     axis.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
     axis.minorticks_off()
     heading = "Mean time to the target (dots), fastest first"

@@ -84,5 +84,6 @@ class Splits:
 
     def stream(self, rank: int, ranks: int, seed: int, count: int) -> list[Row]:
         """Return the first ``count`` rows that a rank trains on. No two ranks ever share a row."""
-        own = self.train[rank::ranks]
-        return [own[index] for index in np.random.default_rng((seed, rank)).permutation(len(own))[:count]]
+        rank_rows = self.train[rank::ranks]
+        order = np.random.default_rng((seed, rank)).permutation(len(rank_rows))
+        return [rank_rows[index] for index in order[:count]]

@@ -69,7 +69,7 @@ Open: TypeAlias = Callable[[nn.Module, Optimizer, Knobs], AbstractContextManager
 
 
 def _size(model: nn.Module) -> int:
-    return sum(one.numel() for one in model.parameters())
+    return sum(param.numel() for param in model.parameters())
 
 
 @contextmanager
@@ -79,12 +79,12 @@ def _alone(model: nn.Module, optimizer: Optimizer, _: Knobs) -> Iterator[Trainer
 
 @contextmanager
 def _horovod(compression: str, model: nn.Module, optimizer: Optimizer, _: Knobs) -> Iterator[Trainer]:
-    theirs = import_module("horovod.torch")
-    theirs.init()  # Its thread polls every millisecond, so it runs only in this block.
-    chosen = getattr(theirs.Compression, compression)
-    wrapped = theirs.DistributedOptimizer(optimizer, model.named_parameters(), compression=chosen)
+    real_hvd = import_module("horovod.torch")
+    real_hvd.init()  # Its thread polls every millisecond, so it runs only in this block.
+    chosen = getattr(real_hvd.Compression, compression)
+    wrapped = real_hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression=chosen)
     yield Trainer(model, wrapped, (2 if compression == "fp16" else 4) * _size(model))
-    theirs.shutdown()
+    real_hvd.shutdown()
 
 
 @contextmanager
@@ -126,7 +126,7 @@ def _default(model: nn.Module, optimizer: Optimizer, _: Knobs) -> Iterator[Train
 @contextmanager
 def _powersgd(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
     rank = knobs["rank"]
-    sent = 4 * sum(min(one.numel(), rank * sum(one.shape)) for one in model.parameters())
+    sent = 4 * sum(min(param.numel(), rank * sum(param.shape)) for param in model.parameters())
     with _group() as group:
         # Use one bucket: over gloo, the hook's collectives for several buckets interleave and crash the job.
         ddp = _wrap(model, process_group=group, bucket_cap_mb=4096)
@@ -175,11 +175,11 @@ def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Tr
     def global_model() -> Iterator[None]:
         """Swap the global model in, because a rank's own model also holds its unsent changes."""
         parameters = list(model.parameters())
-        own = [one.data for one in parameters]
+        local_weights = [param.data for param in parameters]
         nn.utils.vector_to_parameters(outer.consensus(), parameters)
         yield
-        for one, data in zip(parameters, own, strict=True):
-            one.data = data
+        for param, data in zip(parameters, local_weights, strict=True):
+            param.data = data
 
     sent = codec.nbytes(_size(model)) / period
     seconds = _OUTER_STEP_SECONDS * _size(model) / period
@@ -231,5 +231,7 @@ METHODS: Final[Mapping[str, Method]] = {
 }
 DEFAULT_AND_PEERS: Final = (BF16, POWERSGD, OUR_DEFAULT, FREE)
 """The methods of ``case=default``."""
-CURVE_METHODS: Final = {one.curve: name for name, one in METHODS.items() if one.ours or one.curve != DENSE}
+CURVE_METHODS: Final = {
+    spec.curve: name for name, spec in METHODS.items() if spec.ours or spec.curve != DENSE
+}
 """The method that trains each curve."""

@@ -82,6 +82,11 @@ class Pretrained:
     def batches(self, rows: Sequence[Row], size: int) -> list[Batch]:
         """Tokenise rows, and cut them into batches of at most ``size``."""
         encoded = [self._tokenizer.encode(row.text) for row in rows]
-        columns = [one.ids for one in encoded], [one.attention_mask for one in encoded]
-        whole = [torch.tensor(one) for one in (*columns, [row.label for row in rows])]
-        return [Batch(*(one[start : start + size] for one in whole)) for start in range(0, len(rows), size)]
+        ids = [encoding.ids for encoding in encoded]
+        masks = [encoding.attention_mask for encoding in encoded]
+        labels = [row.label for row in rows]
+        columns = [torch.tensor(values) for values in (ids, masks, labels)]
+        return [
+            Batch(*(column[start : start + size] for column in columns))
+            for start in range(0, len(rows), size)
+        ]

@@ -66,6 +66,7 @@ class Task:
         marks = {
             mark for mark in range(tenth, limit, tenth) if 2 * mark >= self.steps or mark // tenth % 2 == 0
         }
+        # Each mark is rounded up to the next synchronisation.
         return sorted({-(-mark // period) * period for mark in {*marks, self.steps, limit}} - {0})
 
 
@@ -84,9 +85,9 @@ class Setting:
 
     def with_value(self, option: str, value: float) -> Self:
         """Return a copy with another value of ``lr`` or of one of the method's options."""
-        return (
-            replace(self, lr=value) if option == "lr" else replace(self, knobs={**self.knobs, option: value})
-        )
+        if option == "lr":
+            return replace(self, lr=value)
+        return replace(self, knobs={**self.knobs, option: value})
 
     def __str__(self) -> str:
         return ", ".join([*(f"{name} {value:g}" for name, value in self.knobs.items()), f"lr {self.lr:.3g}"])
@@ -186,12 +187,12 @@ def outcome_at(setting: Setting, dense: Setting, task: Task, seeds: Sequence[int
     baselines = [train(Run(dense, seed, "held_out", task.steps)) for seed in seeds]
     target = (1 + task.tolerance) * fmean(curve[-1].loss for curve in baselines)
     # A dense seed that ended above the target continues like any other method, which means training it again.
-    curves = [
-        curve
-        if setting == dense and crossing(curve, target)
-        else train(Run(setting, seed, "held_out", task.limit, target))
-        for seed, curve in zip(seeds, baselines, strict=True)
-    ]
+    curves: list[Curve] = []
+    for seed, baseline in zip(seeds, baselines, strict=True):
+        if setting == dense and crossing(baseline, target):
+            curves.append(baseline)
+        else:
+            curves.append(train(Run(setting, seed, "held_out", task.limit, target)))
     return Outcome(setting, [], target, curves)
 
 
@@ -210,11 +211,13 @@ def _climb(
     if "period" in grids:
         grids["period"] = [period for period in grids["period"] if period <= task.steps]
         start = start.with_value("period", min(start.period, grids["period"][-1]))
+
     best = start, attempt(start, math.inf)
     others: list[Trial] = []
     for option, values in grids.items():
         place = values.index({"lr": start.lr, **start.knobs}[option])
         before = best
+        # Larger values are tried first, and smaller ones only if those bring no gain.
         for further in (values[place + 1 :], values[:place][::-1]):
             for value in further:
                 setting = best[0].with_value(option, value)

@@ -41,7 +41,7 @@ class Training:
         self._step = step
         self.trainer = trainer
         self.steps = 0
-        self.parameters = sum(one.numel() for one in model.parameters())
+        self.parameters = sum(param.numel() for param in model.parameters())
 
     def advance(self, until: int) -> float:
         """Train up to step ``until``, and return the seconds that the slower rank took."""
@@ -55,7 +55,7 @@ class Training:
     @torch.no_grad()
     def loss(self, batches: Batches) -> float:
         """Return the synchronised model's mean loss over the batches of all ranks."""
-        totals = np.zeros(2)
+        totals = np.zeros(2)  # the sum of the losses, and the rows
         with self.trainer.synchronised():
             for batch in batches:
                 totals += len(batch[0]) * np.array([float(self._model(*batch)), 1.0])
@@ -71,8 +71,8 @@ class Host:
         self._experiment = experiment
         self._task = experiment.task
         self._workload = WORKLOADS[experiment.workload](experiment.task, experiment.sources)
-        own = slice(transport.rank, None, transport.size)
-        self._evaluation = {split: self._workload.evaluation(split)[own] for split in get_args(Split)}
+        rank_share = slice(transport.rank, None, transport.size)
+        self._evaluation = {split: self._workload.evaluation(split)[rank_share] for split in get_args(Split)}
 
     @contextmanager
     def _start(self, method: str, setting: Setting, seed: int, steps: int) -> Iterator[Training]:
@@ -113,7 +113,8 @@ class Host:
         return curve
 
     def _nominal_seconds(self, trainer: Trainer, steps: int) -> float:
-        weights = sum(one.weight.numel() for one in trainer.module.modules() if isinstance(one, nn.Linear))
+        layers = trainer.module.modules()
+        weights = sum(layer.weight.numel() for layer in layers if isinstance(layer, nn.Linear))
         flops = 6 * weights * self._task.batch * self._task.tokens  # A forward and a backward pass
         sent = trainer.start_bytes + steps * trainer.step_bytes
         return steps * (flops / _NOMINAL_FLOPS + trainer.codec_seconds) + sent / _NOMINAL_BYTES_PER_SECOND
@@ -160,7 +161,7 @@ def train_curve(described: dict[str, Any], name: str) -> None:
 def time_in_turns(time_one: Callable[[str, Setting], Timing], keys: Sequence[dict[str, Any]]) -> list[Timing]:
     """Return each key's median timing. The methods take turns, so that a drift in speed affects them all."""
     turns = [[time_one(key["method"], Setting(**key["setting"])) for key in keys] for _ in range(TURNS)]
-    return [Timing(*map(median_low, zip(*own, strict=True))) for own in zip(*turns, strict=True)]
+    return [Timing(*map(median_low, zip(*timings, strict=True))) for timings in zip(*turns, strict=True)]
 
 
 def measure(described: dict[str, Any], keys: list[dict[str, Any]]) -> None:

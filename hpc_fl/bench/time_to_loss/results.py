@@ -72,7 +72,7 @@ class Link:
         if (fastest := self.fastest()) is None or HOROVOD_FP32 not in self.methods:
             return records
         best, seconds = fastest
-        targets = {name: None if name == FREE else 1.0 for name, one in METHODS.items() if not one.ours}
+        targets = {name: None if name == FREE else 1.0 for name, method in METHODS.items() if not method.ours}
         targets |= _TARGETS.get((self.workload, self.rate), {})
         case = f"fastest of hpc_fl ({best})"
         return records + [self._record(case, seconds, best, peer, target) for peer, target in targets.items()]
@@ -86,7 +86,7 @@ class Link:
         ]
         if self.seconds(OUR_DEFAULT):
             return records
-        return [replace(one, case=f"{one.case} (not reached)", holds=False) for one in records]
+        return [replace(record, case=f"{record.case} (not reached)", holds=False) for record in records]
 
     def _record(
         self, case: str, seconds: float | None, method: str, peer: str, target: float | None
@@ -98,7 +98,17 @@ class Link:
         sent = timing.step_bytes
         if peer not in self.timings:
             return Record(
-                case, n, RANKS, 1, seconds, f"{peer} (not installed)", None, None, sent, target, None
+                case,
+                n=n,
+                ranks=RANKS,
+                threads=1,
+                seconds=seconds,
+                yardstick=f"{peer} (not installed)",
+                yardstick_seconds=None,
+                ratio=None,
+                bytes=sent,
+                bar=target,
+                holds=None,
             )
         name = peer if self.seconds(peer) else f"{peer} (not reached; a lower bound)"
         return Record.of(case, seconds, name, self.least_seconds(peer), target, n=n, ranks=RANKS, bytes=sent)
@@ -106,9 +116,8 @@ class Link:
 
 def curve_record(name: str, outcome: Outcome) -> Record:
     """Return a record of a curve's lowest held-out loss, which holds if every seed reached the target."""
-    reached = [
-        point.step if (point := crossing(c, outcome.target)) else "not reached" for c in outcome.curves
-    ]
+    crossings = [crossing(curve, outcome.target) for curve in outcome.curves]
+    reached = [point.step if point else "not reached" for point in crossings]
     case = f"{name} ({outcome.setting}), best loss; steps to target: {', '.join(map(str, reached))}"
     loss = fmean(map(best_loss, outcome.curves))
     return Record.at_most(case, loss, outcome.target, "nats", ranks=RANKS, holds=outcome.steps is not None)
@@ -125,7 +134,9 @@ def trial_lines(name: str, outcome: Outcome) -> list[str]:
 
 def table(links: Sequence[Link]) -> str:
     """Format each method's setting, steps, bytes and time to the target as a Markdown table."""
-    rows = [["method", "setting", "steps to target", "sent per step", *(f"time at {x.rate}" for x in links)]]
+    rows = [
+        ["method", "setting", "steps to target", "sent per step", *(f"time at {link.rate}" for link in links)]
+    ]
     for name in links[-1].methods:
         outcome = links[-1].outcome(name)
         timing = links[-1].timings.get(name)
@@ -137,6 +148,7 @@ def table(links: Sequence[Link]) -> str:
             steps = f"{missed} of {len(outcome.curves)} seeds missed; best loss {loss:.3f}"
         sent = "" if timing is None else f"{timing.step_bytes / 1e6:.2f} MB"
         rows.append([name, str(outcome.setting), steps, sent, *(_time(link, name) for link in links)])
+
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
     lines = (" | ".join(map(str.ljust, row, widths)) for row in rows)
@@ -150,4 +162,6 @@ def _time(link: Link, method: str) -> str:
     baseline = link.seconds(link.baseline)
     if seconds is None:
         return f"not reached in {link.least_seconds(method):.1f} s"
-    return f"{seconds:.1f} s" + ("" if baseline is None else f" ({baseline / seconds:.1f}x)")
+    if baseline is None:
+        return f"{seconds:.1f} s"
+    return f"{seconds:.1f} s ({baseline / seconds:.1f}x)"

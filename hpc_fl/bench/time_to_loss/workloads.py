@@ -42,7 +42,7 @@ class Workload(ABC):
 
     def __init__(self, task: Task, sources: Sequence[str]) -> None:
         self.task = task
-        self._sources = [Path(one) for one in sources]
+        self._sources = [Path(source) for source in sources]
 
     @classmethod
     @abstractmethod
@@ -158,7 +158,7 @@ class FromScratch(Workload):
     def _read(task: Task, path: Path) -> bytes:
         """Return a text file, or the definitions in WordNet's folder as shuffled lines."""
         if path.is_dir():
-            rows = Splits.of(read_glosses(path), 0, 0, 0).train
+            rows = Splits.of(read_glosses(path), tuning=0, held_out=0, train=0).train
             text = "\n".join(row.text for row in rows).encode()
         else:
             try:
@@ -202,7 +202,7 @@ class FromScratch(Workload):
         unseen = self._windows[self._border :: self.task.tokens + 1]
         first_tuning = len(unseen) - self.task.tuning
         rows = unseen[first_tuning:] if split == "tuning" else unseen[: min(first_tuning, self.task.held_out)]
-        return [(some[:, :-1], some[:, 1:]) for some in torch.split(rows, _EVALUATION_ROWS)]
+        return [(batch[:, :-1], batch[:, 1:]) for batch in torch.split(rows, _EVALUATION_ROWS)]
 
 
 WORKLOADS: Final[Mapping[str, type[Workload]]] = {"minilm": FineTuning, "decoder": FromScratch}
