@@ -17,8 +17,8 @@ from hpc_fl.errors import DataError, few
 
 def find_labels(dataset: Any) -> Array | None:
     """Return the values (n,) of the usual attribute, column or tuple element, or None if there are none."""
-    found = _find(dataset, ("targets", *TARGET_KEYS), last=True)
-    return None if found is None or found.dtype.kind == "f" else found
+    values = _find(dataset, ("targets", *TARGET_KEYS), last=True)
+    return None if values is None or values.dtype.kind == "f" else values
 
 
 def find_column(dataset: Any, column: str) -> Array | None:
@@ -62,7 +62,8 @@ def class_names(dataset: Any, column: str | None) -> list[str] | None:
         return class_names(dataset.dataset, column)
     if isinstance(dataset, ConcatDataset):
         parts = {
-            f"part {i} of a ConcatDataset": class_names(one, column) for i, one in enumerate(dataset.datasets)
+            f"part {i} of a ConcatDataset": class_names(part, column)
+            for i, part in enumerate(dataset.datasets)
         }
         return same_class_names(parts)
     if is_a(dataset, "datasets", "Dataset", "IterableDataset"):
@@ -71,20 +72,20 @@ def class_names(dataset: Any, column: str | None) -> list[str] | None:
         names = getattr(feature, "names", None)
     else:
         names = None if transforms_targets(dataset) else getattr(dataset, "classes", None)
-    return [str(one) for one in names] if isinstance(names, list | tuple) and names else None
+    return [str(name) for name in names] if isinstance(names, list | tuple) and names else None
 
 
 def same_class_names(names: Mapping[str, list[str] | None]) -> list[str] | None:
     """Return the longest list of class names. Raise DataError if a number means two different classes."""
-    known = {owner: found for owner, found in names.items() if found}
+    known = {owner: classes for owner, classes in names.items() if classes}
     longest = max(known, key=lambda owner: len(known[owner]), default=None)
     if longest is None:
         return None
-    for owner, found in known.items():
-        for number, (one, other) in enumerate(zip(found, known[longest], strict=False)):
-            if one != other:
+    for owner, classes in known.items():
+        for number, (name, expected) in enumerate(zip(classes, known[longest], strict=False)):
+            if name != expected:
                 raise DataError(
-                    f"label {number} means {one!r} in {owner}, but {other!r} in {longest}. Number the "
+                    f"label {number} means {name!r} in {owner}, but {expected!r} in {longest}. Number the "
                     "classes alike everywhere, for example by giving every image folder the same subfolders."
                 )
     return known[longest]
@@ -108,16 +109,16 @@ def _find(dataset: Any, keys: Sequence[str], *, last: bool) -> Array | None:
     if isinstance(dataset, list | tuple):
         return _of_samples(dataset, keys, last=last)
     for key in keys:
-        if (found := _per_sample(getattr(dataset, key, None), len(dataset))) is not None:
-            return found
+        if (values := _per_sample(getattr(dataset, key, None), len(dataset))) is not None:
+            return values
     return _find_in_wrapped(dataset, keys, last=last)
 
 
 def _find_in_wrapped(dataset: Any, keys: Sequence[str], *, last: bool) -> Array | None:
     """Look in the data sets or tensors that one of torch's wrappers holds."""
     if isinstance(dataset, Subset):
-        found = _find(dataset.dataset, keys, last=last)
-        return None if found is None else found[np.asarray(dataset.indices, np.int64)]
+        values = _find(dataset.dataset, keys, last=last)
+        return None if values is None else values[np.asarray(dataset.indices, np.int64)]
     if isinstance(dataset, ConcatDataset):
         wrapped: list[Any] = dataset.datasets
         parts = [_find(part, keys, last=last) for part in wrapped if len(part)]
@@ -161,10 +162,11 @@ def _per_sample(values: Any, samples: int) -> Array | None:
         return None
     if len(values) != samples or not samples or np.ndim(next(iter(values))):
         return None
+
     try:
-        found = np.asarray(values)
+        array = np.asarray(values)
     except (TypeError, ValueError, RuntimeError):
         return None
-    if found.dtype.kind == "O" and all(isinstance(value, str) for value in found):
-        found = found.astype(str)
-    return found if found.dtype.kind in "biufU" else None
+    if array.dtype.kind == "O" and all(isinstance(value, str) for value in array):
+        array = array.astype(str)
+    return array if array.dtype.kind in "biufU" else None

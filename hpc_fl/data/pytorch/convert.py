@@ -64,21 +64,30 @@ class Conversion:
     def _single(self) -> Dataset | LocalData:
         if self.sizes is not None:
             raise DataError("from_torch: sizes is for {party: iterable data set}. Leave it out.")
+
         train = _opened(self.train, "the training set")
         test = None if self.test is None else _opened(self.test, "the test set", finite=True)
         names, (groups, test_groups) = self._groups(train, test)
         source = self._source(train, "the training set", self.labels, groups)
         if source is None:
             raise DataError("the training set has no samples")
-        tested = self._test_source(test, "the test set", test_groups)
-        classes, provenance = self._classes({"the training set": source}, {"the test set": tested})
+        test_source = self._test_source(test, "the test set", test_groups)
+
+        classes, provenance = self._classes({"the training set": source}, {"the test set": test_source})
         if isinstance(source, _ReadTogether):
             provenance = replace(provenance, across_parties=(*provenance.across_parties, _READ_TOGETHER))
-        if tested is None:  # a site of a run under data.local
+
+        if test_source is None:  # a site of a run under data.local
             party = {self.name: LocalParty(source)}
             return LocalData(self.name, party, classes, provenance=provenance, loading=self.loading)
         return Dataset(
-            self.name, source, tested, classes, provenance=provenance, loading=self.loading, group_names=names
+            self.name,
+            source,
+            test_source,
+            classes,
+            provenance=provenance,
+            loading=self.loading,
+            group_names=names,
         )
 
     def _groups(self, train: Any, test: Any) -> tuple[tuple[str, ...], Sequence[Int64Array | None]]:
@@ -87,12 +96,16 @@ class Conversion:
             return (), (None, None)
         if is_stream(train):
             raise DataError("from_torch: an iterable data set has no groups. Pass {party: dataset} instead.")
-        own = columns.resolve(train, self.groups, "groups", "the training set")
+
+        train_groups = columns.resolve(train, self.groups, "groups", "the training set")
         by_name = isinstance(self.groups, str) and test is not None
-        tested = columns.find_column(test, self.groups) if by_name else None
-        parts = [own] if tested is None else [own, tested]
+        test_groups = columns.find_column(test, self.groups) if by_name else None
+        parts = [train_groups] if test_groups is None else [train_groups, test_groups]
         names = {name for part in parts if part.dtype.kind in "UO" for name in part.tolist()}
-        return tuple(map(str, sorted(names))), [*columns.numbered(*parts), None][:2]
+        group_names = tuple(map(str, sorted(names)))
+        numbers = columns.numbered(*parts)
+        test_numbers = None if test_groups is None else numbers[1]
+        return group_names, [numbers[0], test_numbers]
 
     def _by_party(self) -> LocalData:
         names = check_parties(self.train, "train")
@@ -107,18 +120,18 @@ class Conversion:
             keys = check_parties(given, argument) if isinstance(given, Mapping) else ()
             if unknown := sorted(set(keys) - set(names)):
                 raise DataError(f"from_torch: {argument} has the party {few(unknown)}, which train lacks")
+
         given_order = tuple(names)
         names.sort(key=int if all(name.isdecimal() for name in names) else None)
-        named = NamedParties(tuple(names), None, self._open)
+        named = NamedParties(tuple(names), sizes=None, open=self._open)
         if not any(map(is_factory, self.train.values())):
             opened = self._open(names)
 
             def select(hosted: Sequence[str]) -> LocalData:
                 return replace(opened, parties={name: opened.parties[name] for name in hosted})
 
-            named = NamedParties(
-                tuple(names), tuple(len(one.train) for one in opened.parties.values()), select
-            )
+            sizes = tuple(len(party.train) for party in opened.parties.values())
+            named = NamedParties(tuple(names), sizes, select)
         named = replace(named, given_order=given_order, datasets=self._at_hand(names))
         return LocalData(self.name, loading=self.loading, named=named)
 
@@ -126,13 +139,13 @@ class Conversion:
         """Return the map-style data sets that were given as such, and not as functions, by owner and role."""
 
         def map_style(**roles: Any) -> dict[str, Any]:
-            sized = {role: one for role, one in roles.items() if not is_stream(one) and length_of(one)}
-            return {role: one for role, one in sized.items() if not isinstance(one, Mapping)}
+            sized = {role: data for role, data in roles.items() if not is_stream(data) and length_of(data)}
+            return {role: data for role, data in sized.items() if not isinstance(data, Mapping)}
 
         train = _by_name(self.train)
         test = _by_name(self.test)
-        found = {name: map_style(train=train[name], test=test.get(name)) for name in names}
-        return found | {None: map_style(test=self.test)}
+        by_party = {name: map_style(train=train[name], test=test.get(name)) for name in names}
+        return by_party | {None: map_style(test=self.test)}
 
     @sharing_findings()
     def _open(self, names: Sequence[str]) -> LocalData:
@@ -141,19 +154,20 @@ class Conversion:
         parties = {}
         for name in names:
             dataset = _opened(train[name], f"party {name}")
-            own_test = f"the test set of party {name}"
+            test_name = f"the test set of party {name}"
             if name in sizes and not (isinstance(sizes[name], Integral) and sizes[name] > 0):
                 raise DataError(
                     f"party {name}: its entry in sizes is {sizes[name]!r}, not a positive integer"
                 )
             if name in sizes and not is_stream(dataset):
                 raise DataError(f"party {name}: sizes is for iterable data sets, and this one has a length")
-            given = self.labels if isinstance(self.labels, str) else labels.get(name)
-            source = self._source(dataset, f"party {name}", given, weight=sizes.get(name))
+            party_labels = self.labels if isinstance(self.labels, str) else labels.get(name)
+            source = self._source(dataset, f"party {name}", party_labels, weight=sizes.get(name))
             if source is None:
                 raise DataError(f"party {name} has no training samples. Leave it out.")
-            tested = None if test.get(name) is None else _opened(test[name], own_test, finite=True)
-            parties[name] = LocalParty(source, self._test_source(tested, own_test))
+            test_set = None if test.get(name) is None else _opened(test[name], test_name, finite=True)
+            parties[name] = LocalParty(source, self._test_source(test_set, test_name))
+
         classes, provenance = self._classes(
             {f"party {name}": party.train for name, party in parties.items()},
             {f"the test set of party {name}": party.held_out for name, party in parties.items()}
@@ -194,11 +208,11 @@ class Conversion:
                 return IterableSource(dataset, collate, weight or length_of(dataset))
         if not len(dataset):
             return None
-        values = (
-            columns.find_labels(dataset)
-            if labels is None
-            else columns.resolve(dataset, labels, "labels", name)
-        )
+
+        if labels is None:
+            values = columns.find_labels(dataset)
+        else:
+            values = columns.resolve(dataset, labels, "labels", name)
         with about(name):
             as_arrays = self.collate_fn is None and labels is None and not self.loading.on_demand
             if as_arrays and (pair := _tensor_pair(dataset)) is not None:
@@ -222,27 +236,28 @@ class Conversion:
         sources = {**train, **tested}
         probe(sources, for_workers=self.loading.workers > 0)
         names = columns.same_class_names(
-            {name: getattr(one, "class_names", None) for name, one in sources.items()}
+            {name: getattr(source, "class_names", None) for name, source in sources.items()}
         )
         labels = {name: target_labels(source) for name, source in sources.items()}
-        tops = {name: int(found.max()) + 1 for name, found in labels.items() if found is not None}
+        class_counts = {name: int(values.max()) + 1 for name, values in labels.items() if values is not None}
         integers = all(source.rows(np.empty(0, np.int64))[1].dtype.kind == "i" for source in sources.values())
         if self.classes is not None and not integers:
             raise DataError(
                 f"from_torch: classes={self.classes}, but the targets are floats. Give the labels as int64, "
                 "or leave classes out for a regression."
             )
+
         if self.classes is not None or (names and integers and all(map(_learns_classes, train.values()))):
             classes = int(self.classes or len(names or ()))
-            if beyond := [name for name, top in tops.items() if top > classes]:
-                raise DataError(
-                    f"{beyond[0]} has the label {tops[beyond[0]] - 1}, but there are {classes} classes"
-                )
+            if beyond := [name for name, count in class_counts.items() if count > classes]:
+                top_label = class_counts[beyond[0]] - 1
+                raise DataError(f"{beyond[0]} has the label {top_label}, but there are {classes} classes")
             return classes, AS_GIVEN
-        if not tops or not train.keys() <= tops.keys():
+
+        if not class_counts or not train.keys() <= class_counts.keys():
             return None, AS_GIVEN
-        classes = max(tops.values())
-        in_test = max((tops.get(name, 0) for name in tested), default=0)
+        classes = max(class_counts.values())
+        in_test = max((class_counts.get(name, 0) for name in tested), default=0)
         return classes, of_inferred_classes(classes, in_test, "pass classes to from_torch")
 
 
@@ -292,7 +307,7 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
         return torch.cat([x for x, _ in pairs]), torch.cat([y for _, y in pairs])
     if type(dataset) is not TensorDataset or len(dataset.tensors) != 2:
         return None
-    (x, y) = dataset.tensors
+    x, y = dataset.tensors
     floats = (torch.float32, torch.float64)
     plain_targets = y.dtype in floats or (y.dim() == 1 and not y.is_floating_point())
     return (x, y) if x.dim() > 1 and x.dtype in (*floats, torch.int64) and plain_targets else None
@@ -310,10 +325,10 @@ def _in_memory(source: BatchSource, *, collated: bool) -> ArraySource:
             together |= has_drawn(start)
     if len({(x.shape[1:], y.shape[1:]) for x, y in parts}) > 1:
         raise DataError("on_demand=False needs samples of one shape. Pad them all to the same size.")
+
     x, y = (np.concatenate(column) for column in zip(*parts, strict=True))
-    arrays = (_ReadTogether if together else ArraySource)(
-        x, y[:, 0] if source.flat_targets else y, source.groups
-    )
+    source_type = _ReadTogether if together else ArraySource
+    arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups)
     if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
         raise DataError(
             "on_demand=False partitions by the targets, but labels differs from them. Use groups."

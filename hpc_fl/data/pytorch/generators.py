@@ -58,23 +58,23 @@ class OwnGenerators:
     def has_unseeded(self) -> bool:
         """Return whether the first row may draw from a generator that only workers seed."""
         parts = self._collate_fn, *_parts(self._dataset, np.zeros(1, np.int64))
-        return any(not found.seedable for part in parts for found in _find(part))
+        return any(not attribute.seedable for part in parts for attribute in _find(part))
 
 
 def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
     """Return the data sets that hold ``rows``. A ConcatDataset may have thousands of others."""
     inner = inner_rows(dataset, rows) if type(dataset) in (Subset, ConcatDataset) else {}
-    return [part for one in inner.values() for part in _parts(*one)] or [dataset]
+    return [part for child, child_rows in inner.values() for part in _parts(child, child_rows)] or [dataset]
 
 
 @once_for_all_parties
 def _find(root: Any) -> list[_Attribute]:
     # Generators in equal states share a stream: they keep an image's and its mask's transforms in step.
     streams = dict[bytes, int]()
-    found = list[_Attribute]()
+    generators = list[_Attribute]()
     for owner in held_objects([root], with_long_lists=is_long_list(root)):
         if is_long_list(owner) and not is_long_list(root):  # Each party may have a view of this list.
-            found += _find(owner)
+            generators += _find(owner)
         with suppress(Exception):  # A generator that is not found stays as in torch's DataLoader.
             values = attributes(owner)
             seedable = hasattr(type(owner), "set_random_state")
@@ -84,8 +84,8 @@ def _find(root: Any) -> list[_Attribute]:
                 if type(value) in _KINDS and value not in _GLOBAL:
                     state = value.get_state().numpy() if isinstance(value, torch.Generator) else value
                     stream = streams.setdefault(pickle.dumps(state), len(streams))
-                    found.append(_Attribute(owner, name, stream, seedable))
-    return found
+                    generators.append(_Attribute(owner, name, stream, seedable))
+    return generators
 
 
 def _seed(generator: Any, seed: int) -> None:

@@ -25,13 +25,13 @@ class Part(NamedTuple):
     def has_values(self) -> bool:
         """Whether the keys come from values or paths. An index may mean another sample on another rank."""
         leaves = _leaves([column[0] for column in _columns(self.dataset)])
-        return any(np.ndim(one) or np.asarray(one).dtype.kind not in "biu" for one in leaves)
+        return any(np.ndim(leaf) or np.asarray(leaf).dtype.kind not in "biu" for leaf in leaves)
 
     def keys(self, step: int = 1) -> list[int]:
         """Return a checksum for every ``step``-th of the rows."""
         columns = _columns(self.dataset)
-        by_row = self.is_selected and not self.has_values
-        columns = [range(len(self.dataset)), *columns] if by_row else columns
+        if self.is_selected and not self.has_values:
+            columns = [range(len(self.dataset)), *columns]
         return [checksum([column[row] for column in columns]) for row in self.rows[::step].tolist()]
 
 
@@ -39,20 +39,24 @@ def parts_of(dataset: Any, rows: Int64Array | None = None, is_selected: bool = F
     """Return the innermost data sets that hold ``rows``, by default all."""
     rows = np.arange(len(dataset)) if rows is None else rows
     inner = inner_rows(dataset, rows) or _wrapped(dataset, rows)
-    below = (parts_of(*one, is_selected or isinstance(dataset, Subset)) for one in inner.values())
+    below = (
+        parts_of(child, child_rows, is_selected or isinstance(dataset, Subset))
+        for child, child_rows in inner.values()
+    )
     return [part for parts in below for part in parts] or [Part(dataset, rows, is_selected)]
 
 
 def checksum(value: Any) -> int:
     """Return a checksum of the numbers, texts, arrays and images in a value."""
-    parts = (one.tobytes() if hasattr(one, "tobytes") else ascii(one).encode() for one in _leaves(value))
+    parts = (leaf.tobytes() if hasattr(leaf, "tobytes") else ascii(leaf).encode() for leaf in _leaves(value))
     return crc32(b" ".join(parts))
 
 
 def _wrapped(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]]:
     """Return the data set of equal length that a wrapper holds, for example to add a transform."""
     for value in attributes(dataset).values():
-        wraps = any(isinstance(one, Subset | ConcatDataset) for one in (value, *attributes(value).values()))
+        candidates = (value, *attributes(value).values())
+        wraps = any(isinstance(candidate, Subset | ConcatDataset) for candidate in candidates)
         if wraps and length_of(value) == length_of(dataset):
             return {0: (value, rows)}
     return {}
@@ -63,11 +67,11 @@ def _columns(dataset: Any) -> list[Any]:
     held = attributes(dataset)
     if is_a(dataset, "datasets", "Dataset"):
         return [] if held.get("_indices") is None else [held["_indices"].column(0).to_numpy()]
-    found = dataset.tensors if isinstance(dataset, TensorDataset) else [dataset, *held.values()]
+    candidates = dataset.tensors if isinstance(dataset, TensorDataset) else [dataset, *held.values()]
     return [
-        one
-        for one in found
-        if type(one) in (list, tuple, np.ndarray, Tensor) and length_of(one) == len(dataset)
+        column
+        for column in candidates
+        if type(column) in (list, tuple, np.ndarray, Tensor) and length_of(column) == len(dataset)
     ]
 
 

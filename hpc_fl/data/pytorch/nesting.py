@@ -39,7 +39,8 @@ def once_for_all_parties(search: _Search) -> _Search:
 
     @wraps(search)
     def cached(dataset: Any, *args: Any, **kwargs: Any) -> Any:
-        findings, key = _FINDINGS.get({}), (search, id(dataset), args, *kwargs.items())
+        findings = _FINDINGS.get({})
+        key = (search, id(dataset), args, *kwargs.items())
         if key not in findings:  # Holding the data set keeps its id unique.
             findings[key] = dataset, search(dataset, *args, **kwargs)
         return findings[key][1]
@@ -54,17 +55,22 @@ def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Arra
     """
     with suppress(Exception):
         if isinstance(dataset, Subset):
-            given: Any = dataset.indices
-            if isinstance(given, Tensor):
-                given = given.cpu().numpy()
-            own = given[rows] if isinstance(given, np.ndarray) else [given[row] for row in rows.tolist()]
-            return {0: (dataset.dataset, np.array(own, np.int64).reshape(len(rows)))}
+            indices: Any = dataset.indices
+            if isinstance(indices, Tensor):
+                indices = indices.cpu().numpy()
+            inner: Any
+            if isinstance(indices, np.ndarray):
+                inner = indices[rows]
+            else:
+                inner = [indices[row] for row in rows.tolist()]
+            return {0: (dataset.dataset, np.array(inner, np.int64).reshape(len(rows)))}
         if isinstance(dataset, ConcatDataset):
             ends = dataset.cumulative_sizes
             parts = dict[int, list[int]]()
             for row in (rows % len(dataset)).tolist():
                 part = bisect_right(ends, row)
-                parts.setdefault(part, []).append(row - (ends[part - 1] if part else 0))
+                part_start = ends[part - 1] if part else 0
+                parts.setdefault(part, []).append(row - part_start)
             return {part: (dataset.datasets[part], np.array(parts[part])) for part in sorted(parts)}
     return {}
 
@@ -90,13 +96,18 @@ def held_objects(roots: Iterable[Any], *, with_long_lists: bool = True) -> Itera
     level = list(roots)
     seen: dict[int, Any] = {}
     for _ in range(_DEPTH):
-        new = {id(one): one for one in level if id(one) not in seen and not issubclass(type(one), _OPAQUE)}
+        new = {
+            id(value): value
+            for value in level
+            if id(value) not in seen and not issubclass(type(value), _OPAQUE)
+        }
         seen |= new
         yield from new.values()
         level = []
-        for one in new.values():
+        for value in new.values():
             with suppress(Exception):  # Even isinstance may run a user's code.
-                level += _referents(one) if with_long_lists or not is_long_list(one) else ()
+                if with_long_lists or not is_long_list(value):
+                    level += _referents(value)
 
 
 def is_long_list(value: Any) -> bool:
@@ -110,9 +121,10 @@ def cached_items(dataset: Any) -> int:
     for held in held_objects([dataset]):
         if issubclass(type(held), list | dict) and held:
             items = held.values() if isinstance(held, dict) else held
-            count += 0 if _is_plain(next(reversed(items))) else sum(one is not None for one in items)
-        caches = (one for one in (held, *vars(type(held)).values()) if type(one) is _LRU_CACHE)
-        count += sum(one.cache_info().currsize for one in caches)
+            if not _is_plain(next(reversed(items))):
+                count += sum(item is not None for item in items)
+        caches = (value for value in (held, *vars(type(held)).values()) if type(value) is _LRU_CACHE)
+        count += sum(cache.cache_info().currsize for cache in caches)
     return count
 
 
@@ -131,8 +143,9 @@ def _referents(value: Any) -> Iterator[Any]:
         for cell in value.__closure__ or ():
             with suppress(ValueError):  # The variable has no value yet.
                 yield cell.cell_contents
-        used = map(value.__globals__.get, value.__code__.co_names)
-        yield from (one for one in used if type(one) is not FunctionType)  # Those lead through libraries.
+        used_globals = map(value.__globals__.get, value.__code__.co_names)
+        # Global functions are skipped, because they lead through libraries.
+        yield from (used for used in used_globals if type(used) is not FunctionType)
     elif kind is MethodType:
         yield value.__self__
     elif kind is partial:

@@ -63,6 +63,7 @@ class _Probed(BatchSource):
         self.one_class_per_sample = (
             targets is not None and targets.dim() == 1 and not targets.is_floating_point()
         )
+
         if isinstance(inputs, dict) and len(inputs) == 1:  # such as {"image": x, "label": y}
             (inputs,) = inputs.values()
         self.shape = tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
@@ -76,7 +77,9 @@ class _Probed(BatchSource):
         return self._form
 
     def described(self) -> str:
-        return self._form + (f" and the columns {few(self._other_columns)}" if self._other_columns else "")
+        if self._other_columns:
+            return f"{self._form} and the columns {few(self._other_columns)}"
+        return self._form
 
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         if not len(indices):
@@ -137,7 +140,8 @@ class MapSource(_Probed):
         self._values = labels
         self._labels_given = labels_given
         self._generators = OwnGenerators(dataset, collate.collate_fn) if renewed else None
-        self._probed = self._opens_lazily = False
+        self._probed = False
+        self._opens_lazily = False
 
     def _examine(self) -> _Findings:
         """Read a few samples. Raise DataError if none of the first, middle and last ones can be collated."""
@@ -286,23 +290,32 @@ def probe(sources: Mapping[str, object], *, for_workers: bool) -> None:
     ``for_workers``, one forked process therefore reads the samples. If that leaves anything open, the rank
     does not read these sources later either.
     """
-    new = {name: one for name, one in sources.items() if isinstance(one, MapSource) and not one._probed}
+    unprobed = {
+        name: source
+        for name, source in sources.items()
+        if isinstance(source, MapSource) and not source._probed
+    }
 
     def examine() -> Iterator[_Findings]:
-        for name, source in new.items():
+        for name, source in unprobed.items():
             with about(name):
                 yield source._examine()
 
     def examine_and_watch() -> tuple[list[_Findings], bool]:
-        held = held_objects(source._dataset for source in new.values())
-        datasets = [one for one in held if hasattr(type(one), "__getitem__")]
+        held = held_objects(source._dataset for source in unprobed.values())
+        datasets = [value for value in held if hasattr(type(value), "__getitem__")]
         before = _handles(datasets)
         return list(examine()), not _handles(datasets) <= before
 
-    found, opens = in_fork(examine_and_watch) if for_workers and new else (list(examine()), False)
-    for (name, source), findings in zip(new.items(), found, strict=True):
+    if for_workers and unprobed:
+        all_findings, opens_lazily = in_fork(examine_and_watch)
+    else:
+        all_findings = list(examine())
+        opens_lazily = False
+
+    for (name, source), findings in zip(unprobed.items(), all_findings, strict=True):
         with about(name):
-            source._adopt(findings, opens_lazily=opens)
+            source._adopt(findings, opens_lazily=opens_lazily)
 
 
 @contextmanager
