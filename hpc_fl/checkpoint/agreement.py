@@ -51,8 +51,8 @@ def all_problems(transport: Transport, problem: str, summary: str) -> str:
 
     Every rank must call it. Behind a gate, the other ranks get ``summary`` in place of this rank's problem.
     """
-    told = for_others(transport, problem, summary)
-    problems = [data.decode() for data in allgather_bytes(transport, told.encode())]
+    sent_text = for_others(transport, problem, summary)
+    problems = [data.decode() for data in allgather_bytes(transport, sent_text.encode())]
     problems[transport.rank] = problem
     return "; ".join(dict.fromkeys(filter(None, problems)))
 
@@ -62,7 +62,8 @@ def _attempt(transport: Transport, action: Callable[[], object]) -> tuple[bytes,
         return json.dumps({"value": action(), "error": None}).encode(), None
     except Exception as error:  # the other ranks wait for the outcome, so every error must reach them
         # An elastic run waits for space, whichever rank reports the failure first.
-        summary = ": ".join([type(error).__name__, *(one for one in NO_SPACE if one in str(error))])
+        no_space = [message for message in NO_SPACE if message in str(error)]
+        summary = ": ".join([type(error).__name__, *no_space])
         text = for_others(transport, _describe(error), summary)
         return json.dumps({"value": None, "error": text}).encode(), error
 
@@ -82,10 +83,10 @@ def _describe(error: Exception) -> str:
 
 
 def _raise_any(outcomes: list[dict[str, Any]], own_rank: int, cause: Exception | None) -> None:
-    failed = [
-        f"rank {rank}: {_describe(cause) if cause is not None and rank == own_rank else out['error']}"
-        for rank, out in enumerate(outcomes)
-        if out["error"] is not None
-    ]
+    failed = []
+    for rank, outcome in enumerate(outcomes):
+        if outcome["error"] is not None:
+            text = _describe(cause) if cause is not None and rank == own_rank else outcome["error"]
+            failed.append(f"rank {rank}: {text}")
     if failed:
         raise CheckpointError("; ".join(failed)) from cause

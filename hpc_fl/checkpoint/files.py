@@ -113,9 +113,10 @@ def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
             "data_offsets": [offset, end],
         }
         offset = end
-    text = json.dumps(entries, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    yield len(text).to_bytes(8, "little") + text
+
+    header = json.dumps(entries, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % 8)  # The data then begin at a multiple of 8 bytes.
+    yield len(header).to_bytes(8, "little") + header
     for tensor in tensors.values():
         yield from byte_chunks(tensor)
 
@@ -147,6 +148,7 @@ class Manifest:
         _require_string_keys(self.meta, "meta")
         try:
             body = {"format": FORMAT, "version": VERSION, **asdict(self)}
+            # The opening brace is dropped here, because the first line has it.
             rest = json.dumps(body, indent=1)[1:].lstrip().encode()
         except (TypeError, ValueError) as error:
             raise CheckpointError(

@@ -74,11 +74,13 @@ class ModelIdentity:
             for name, tensor in model.frozen().items()
             if not tensor.is_meta and (name not in buffers or _plain(name) in plain_saved)
         }
-        trained = {one.name: list(one.shape) for one in (*model.segments, *model.buffer_segments)}
+        trained = {segment.name: list(segment.shape) for segment in (*model.segments, *model.buffer_segments)}
+
         if party is not None:
-            for of_rank in allgather_json(party, (trained, frozen)):
-                trained = trained | of_rank[0]
-                frozen = frozen | of_rank[1]
+            for rank_trained, rank_frozen in allgather_json(party, (trained, frozen)):
+                trained = trained | rank_trained
+                frozen = frozen | rank_frozen
+
         in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
         return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
 
@@ -89,7 +91,7 @@ class ModelIdentity:
     def frozen_label(self, keys: Sequence[str]) -> str:
         """Return 16 hexadecimal digits that tell these frozen weights, under these keys, from any others."""
         # The sums over a buffer vary in their last digits from machine to machine.
-        digests = [one if isinstance(one, int) else f"{one[0]:.4g}" for one in self.frozen.values()]
+        digests = [value if isinstance(value, int) else f"{value[0]:.4g}" for value in self.frozen.values()]
         return sha256(repr((list(keys), digests)).encode()).hexdigest()[:16]
 
     def meta(self) -> dict[str, Any]:
@@ -114,14 +116,14 @@ class StoredFrozen:
                 files = [*files, file]
                 meta = meta or read_manifest(file.parent).meta
                 break
+
         # Up to format 6 there are no digests, and the model file says which values the run had.
         self._digests = _stored_identity(meta[_KEY], round_).frozen if _KEY in meta else None
         self._tensors: dict[str, list[Tensor]] = {}
         if meta:
             for file in files:
-                with suppress(
-                    DamagedError
-                ):  # The resume is then refused, unless it needs nothing of the file.
+                # With a damaged file, the resume is refused later, unless it needs nothing of that file.
+                with suppress(DamagedError):
                     for key, tensor in open_tensors(file).items():
                         for alias in {key, _MEMBER.sub("", key)}:
                             self._tensors.setdefault(_plain(alias), []).append(tensor)
@@ -130,14 +132,16 @@ class StoredFrozen:
         """Return the tensor ``name``, stored under ``key``, if it differs from the ``present`` one."""
         stored = self._tensors.get(_plain(key), [])
         digest = partial(_digest, is_buffer=is_buffer)
-        if not (
-            stored := [one for one in stored if (one.shape, one.dtype) == (present.shape, present.dtype)]
-        ):
+        stored = [
+            tensor for tensor in stored if (tensor.shape, tensor.dtype) == (present.shape, present.dtype)
+        ]
+        if not stored:
             return None
+
         wanted = digest(stored[-1]) if self._digests is None else self._digests.get(_plain(name))
         if wanted is None or _same(wanted, digest(present)):
             return None
-        return next((one for one in stored if _same(wanted, digest(one))), None)
+        return next((tensor for tensor in stored if _same(wanted, digest(tensor))), None)
 
 
 def require_same_model(
@@ -161,19 +165,24 @@ def require_same_model(
         file = store.model_file(snapshot.round) if world.rank == 0 else None
         differences = _earlier_differences(snapshot, {} if file is None else open_tensors(file), model)
     problem = "; ".join(differences)
-    if not (found := all_problems(declare(world, CHECKPOINTS), problem, "the model differs")):
+    problems_of_ranks = all_problems(declare(world, CHECKPOINTS), problem, "the model differs")
+    if not problems_of_ranks:
         return
-    problem = problem or found
+
+    problem = problem or problems_of_ranks
     advice = ""
     if problem.startswith(_OTHER_VALUES):
         is_left_out = FROZEN in snapshot.meta and snapshot.meta[FROZEN]["file"] is None
-        advice = (
-            " The run folder has no copy of these weights that fits. If they are initialised at random, call "
-            "torch.manual_seed before you load the model of the new run."
-            if load_frozen or is_left_out
-            else " If these weights are initialised at random, set checkpoint.load_frozen=true to resume "
-            "with the stored ones."
-        )
+        if load_frozen or is_left_out:
+            advice = (
+                " The run folder has no copy of these weights that fits. If they are initialised at random, "
+                "call torch.manual_seed before you load the model of the new run."
+            )
+        else:
+            advice = (
+                " If these weights are initialised at random, set checkpoint.load_frozen=true to resume "
+                "with the stored ones."
+            )
     raise CheckpointError(
         f"the checkpoint of round {snapshot.round} belongs to another model: {problem}. Resume with the "
         f"model that the run began with, or start a new run in another folder.{advice}"
@@ -200,11 +209,13 @@ def _differences(stored: ModelIdentity, model: ModelIdentity) -> Iterator[str]:
             yield f"{name} had the shape {tuple(shape)}, and now has {tuple(model.trained[name])}"
             return
     if list(stored.trained) != list(model.trained):
-        moved = [one for one, now in zip(stored.trained, model.trained, strict=True) if one != now]
+        moved = [old for old, new in zip(stored.trained, model.trained, strict=True) if old != new]
         yield f"the model defines {few(moved)} in another order"
+
     # A buffer may come or go without a change of the weights, as with another version of a library.
     buffers = stored.buffers | model.buffers
-    before, now = ([name for name in one.frozen if name not in buffers] for one in (stored, model))
+    before = [name for name in stored.frozen if name not in buffers]
+    now = [name for name in model.frozen if name not in buffers]
     yield from _name_differences("has the frozen", before, now)
     yield from _value_differences(stored.frozen, model.frozen)
 
@@ -215,15 +226,19 @@ def _earlier_differences(
     """Compare a checkpoint of format 6 or older, by its flat layout and by the model that it holds."""
     tensors = {_plain(name): tensor for name, tensor in state_dict.items()}
     # Format 1 had constant buffers in its flat vector, and the first formats recorded no layout.
-    if layout := snapshot.meta.get("layout") if snapshot.format > 1 else None:
+    layout = snapshot.meta.get("layout") if snapshot.format > 1 else None
+    if layout:
         starts = [0, *(stop for _, stop in layout)]
         sizes = {_plain(name): stop - start for (name, stop), start in zip(layout, starts, strict=False)}
         yield from _name_differences("trains", sizes, model.trained)
-        for name in (name for name in sizes if name in model.trained):
+        for name, size in sizes.items():
+            if name not in model.trained:
+                continue
             shape = model.trained[name]
-            if prod(shape) != sizes[name] or (name in tensors and list(tensors[name].shape) != shape):
+            if prod(shape) != size or (name in tensors and list(tensors[name].shape) != shape):
                 yield f"{name} now has another shape, {tuple(shape)}"
                 return
+
     frozen = (name for name in model.frozen if name in tensors)
     stored = {name: _digest(tensors[name], is_buffer=name in model.buffers) for name in frozen}
     yield from _value_differences(stored, model.frozen)
@@ -245,7 +260,8 @@ def _digest(tensor: Tensor, *, is_buffer: bool) -> Digest:
     """Summarise a tensor. A buffer gets a tolerance, since machines round a table of sines differently."""
     if is_buffer and tensor.is_floating_point():
         # A mask may hold infinities. The weights make the second sum depend on the order of the values.
-        values = materialize(tensor).detach().cpu().double().flatten().nan_to_num(0.0, 1.0, -1.0)
+        values = materialize(tensor).detach().cpu().double().flatten()
+        values = values.nan_to_num(nan=0.0, posinf=1.0, neginf=-1.0)
         weights = torch.linspace(0, 1, len(values), dtype=torch.float64, device="cpu")
         return [float(values.abs().sum()), float(values @ weights)]
     checksum = 0
@@ -258,7 +274,7 @@ def _same(stored: Digest, now: Digest) -> bool:
     if isinstance(stored, int) or isinstance(now, int):
         return stored == now
     tolerance = _BUFFER_TOLERANCE * stored[0]
-    return all(isclose(one, other, abs_tol=tolerance) for one, other in zip(stored, now, strict=True))
+    return all(isclose(old, new, abs_tol=tolerance) for old, new in zip(stored, now, strict=True))
 
 
 def _plain(name: str) -> str:

@@ -16,7 +16,8 @@ def quantize_lazily(state: State) -> dict[str, Tensor]:
         if tensor.ndim == 0 or tensor.numel() == 0:
             result[name] = materialize(tensor)
             continue
-        for key, row in _quantize_rows(name, tensor, 0, 1).items():
+        # The first row shows the keys, dtypes and row shapes of the result.
+        for key, row in _quantize_rows(name, tensor, first=0, last=1).items():
             reader = partial(_read, name, tensor, key, row)
             result[key] = LazyTensor((len(tensor), *row.shape[1:]), row.dtype, reader)
     return result
@@ -32,10 +33,10 @@ def _read(name: str, tensor: Tensor, key: str, like: Tensor, start: int, stop: i
     width = like.numel()
     first = start // width
     last = -(-stop // width)
-    step = max(1, CHUNK * len(tensor) // tensor.numel())
+    rows_at_once = max(1, CHUNK * len(tensor) // tensor.numel())
     # Keeping each block's small result would fragment the heap until it is as large as the tensor.
     rows = like.new_empty((last - first, *like.shape[1:]))
-    for row in range(first, last, step):
-        end = min(row + step, last)
+    for row in range(first, last, rows_at_once):
+        end = min(row + rows_at_once, last)
         rows[row - first : end - first] = _quantize_rows(name, tensor, row, end)[key]
     return rows.view(-1)[start - first * width : stop - first * width]

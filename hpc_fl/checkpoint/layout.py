@@ -40,15 +40,17 @@ def rounds(root: Path) -> list[int]:
     """Return the rounds that have a folder, ascending, intact or not."""
     if not root.is_dir():
         return []
-    found = (_ROUND.fullmatch(path.name) for path in root.iterdir() if path.is_dir())
-    return sorted(int(match[1]) for match in found if match)
+    matches = (_ROUND.fullmatch(path.name) for path in root.iterdir() if path.is_dir())
+    return sorted(int(match[1]) for match in matches if match)
 
 
 def progressions(numbers: Int64Array) -> list[tuple[int, int, int]]:
     """Compress ascending integers into (start, stop, step) ranges, one for each run of equal steps."""
     steps = np.diff(numbers, prepend=numbers[:1] - 1)
     begins = np.flatnonzero(np.diff(steps, prepend=0))
-    stops = numbers[np.append(begins[1:], len(numbers))[: len(begins)] - 1] + 1
+    # Each run ends where the next one begins. The slice leaves no end if there are no numbers.
+    ends = np.append(begins[1:], len(numbers))[: len(begins)]
+    stops = numbers[ends - 1] + 1
     return list(zip(numbers[begins].tolist(), stops.tolist(), steps[begins].tolist(), strict=True))
 
 
@@ -112,6 +114,7 @@ def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = No
     best_round = best(root)
     if best_round in superseded:
         (root / BEST).unlink()
+
     untimed = [round for round in kept if not (root / folder_name(round) / TIMED).exists()]
     needed = {best_round, *untimed[-keep:], *kept[-min(keep, _TIMED_KEPT) :]}
     for round in superseded + [round for round in kept if round not in needed]:

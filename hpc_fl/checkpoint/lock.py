@@ -33,7 +33,8 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
         ConfigError: If a live job holds the folder. The message identifies that job.
         OSError: If the folder cannot be written.
     """
-    path, me = folder / LOCK, lock_file.identity() | ({} if job is None else {"run": list(job)})
+    path = folder / LOCK
+    me = lock_file.identity() | ({} if job is None else {"run": list(job)})
 
     def is_superseded(holder: Holder) -> bool:
         return _generations_apart(holder, me) < 0
@@ -64,13 +65,14 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
             draft.replace(path)
             break
         lock_file.remove(path, holder)
-    stays = job is not None
+
+    leaves_lock = job is not None
     try:
         with lock_file.renewing(path, me, give_way):
             yield
-        stays = False
+        leaves_lock = False
     finally:
-        if not stays:
+        if not leaves_lock:
             with suppress(OSError):
                 lock_file.remove(path, me)
                 folder.rmdir()  # only where nothing was written
@@ -80,7 +82,8 @@ def release(folder: Path, job: tuple[str, int]) -> None:
     """Remove the lock that an elastic run has left, unless a generation after that of ``job`` holds it."""
     with suppress(OSError):
         holder, _ = lock_file.read_holder(folder / LOCK)
-        if _generations_apart(holder, {"run": [job[0], job[1] + 1]}) < 0:
+        run_id, generation = job
+        if _generations_apart(holder, {"run": [run_id, generation + 1]}) < 0:
             lock_file.remove(folder / LOCK, holder)
             folder.rmdir()  # only where nothing was written
 
@@ -88,6 +91,6 @@ def release(folder: Path, job: tuple[str, int]) -> None:
 def _generations_apart(holder: Holder, me: Holder) -> int:
     """Return by how many generations the holder is ahead in the same elastic run, or 0 for another job."""
     match holder.get("run"), me.get("run"):
-        case [run, int(theirs)], [own_run, int(own)] if run == own_run:
-            return theirs - own
+        case [holder_run, int(holder_generation)], [my_run, int(my_generation)] if holder_run == my_run:
+            return holder_generation - my_generation
     return 0

@@ -88,6 +88,7 @@ class From1(Migration):
         old_shape = snapshot.tensors["params"].shape
         if old_shape.numel() == n_parameters:
             return
+
         local = model.local_state()
         constant = model.frozen()
         averaged = {segment.name for segment in model.buffer_segments}
@@ -98,9 +99,8 @@ class From1(Migration):
         }
 
         def statistics(row: Tensor) -> Tensor:
-            parts = zip(
-                buffer_sizes, torch.split(row[n_parameters:], list(buffer_sizes.values())), strict=True
-            )
+            buffers = torch.split(row[n_parameters:], list(buffer_sizes.values()))
+            parts = zip(buffer_sizes, buffers, strict=True)
             return torch.cat([row[:0], *(part for name, part in parts if name not in constant)])
 
         shared = snapshot.tensors["params"]
@@ -173,9 +173,9 @@ class From2(Migration):
         """Move the shared bias of a vertical run into the first party's state, and rename the weights."""
         if (bias := snapshot.tensors.pop("bias", None)) is None:
             return
-        for party, kept in snapshot.parties.items():
-            top = {} if party else {"top.bias": bias}
-            snapshot.parties[party] = {"tower.weight": kept["weight"]} | top
+        for party, state in snapshot.parties.items():
+            top = {"top.bias": bias} if party == 0 else {}
+            snapshot.parties[party] = {"tower.weight": state["weight"]} | top
 
 
 class From3(Migration):
@@ -341,12 +341,12 @@ def migrate_config(tree: Mapping[str, Any], source: object = "format", since: in
     Raises:
         ConfigError: If the format is invalid or newer than this release.
     """
-    found = deepcopy(dict(tree))
-    number = found.pop("format", since)
+    migrated = deepcopy(dict(tree))
+    number = migrated.pop("format", since)
     require_known_format(source, number)
     for step in STEPS[number - 1 :]:
-        step.config(found)
-    return found
+        step.config(migrated)
+    return migrated
 
 
 def migrate_checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:

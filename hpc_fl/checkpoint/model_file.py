@@ -135,7 +135,7 @@ def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
     named = {"best": layout.best(root), "None": max(present, default=None)}
-    named |= {str(one): one for one in present}
+    named |= {str(number): number for number in present}
     chosen = named.get(str(round))
     if chosen not in present or chosen is None:
         which = "" if round is None else f" of round {round}"
@@ -173,31 +173,34 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
         known.setdefault(party, int(party))
     if party not in known:
         raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
-    snapshot = read_folder(folder, [known[party]], lazy=True)
+    party_id = known[party]
+
+    snapshot = read_folder(folder, [party_id], lazy=True)
     if not snapshot.hosted:
         raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
     state = read_model(folder, lazy=True)
-    if state is not None and (member := substate(state, f"members.{known[party]}")):
+    if state is not None and (member := substate(state, f"members.{party_id}")):
         return member  # of an ensemble
-    kept = snapshot.parties.get(known[party], {})
+    party_state = snapshot.parties.get(party_id, {})
     if state == {}:  # nobody has a whole model
-        return kept
-    found = substate(kept, "buffer")
+        return party_state
+
+    personal = substate(party_state, "buffer")
     for parts in _WHOLE:
-        if parts[0] in kept and state is not None:
+        if parts[0] in party_state and state is not None:
             if not snapshot.meta.get("layout"):
                 raise CheckpointError(
                     f"--party: {folder.name} does not record the layout of the parties' models. Resume the "
                     "run for one more round, and export that checkpoint."
                 )
-            vectors = [kept[part] for part in parts if part in kept]
-            found = _unflatten(vectors, snapshot.meta["layout"], state) | found
-    if state is None or not found:
+            vectors = [party_state[part] for part in parts if part in party_state]
+            personal = _unflatten(vectors, snapshot.meta["layout"], state) | personal
+    if state is None or not personal:
         raise CheckpointError(
             f"party {party} has no model of its own in {folder.name}: omit --party to export the global model"
         )
     aliases = snapshot.meta.get("aliases", {})
-    return {name: found.get(aliases.get(name, name), tensor) for name, tensor in state.items()}
+    return {name: personal.get(aliases.get(name, name), tensor) for name, tensor in state.items()}
 
 
 def _unflatten(
@@ -208,12 +211,14 @@ def _unflatten(
     The first vector is the start of the flat model and a second one its end. The personal parameters in
     between are omitted.
     """
-    found: dict[str, Tensor] = {}
-    for vector, offset in zip(vectors, (0, layout[-1][1] - len(vectors[-1])), strict=False):
+    tensors: dict[str, Tensor] = {}
+    flat_size = layout[-1][1]
+    offsets = (0, flat_size - len(vectors[-1]))
+    for vector, offset in zip(vectors, offsets, strict=False):
         start = 0
         for name, stop in layout:
             if name in like and offset <= start and stop <= offset + len(vector):
                 part = Range(vector, start - offset, stop - offset)
-                found[name] = concatenated([part], like[name].shape, like[name].dtype)
+                tensors[name] = concatenated([part], like[name].shape, like[name].dtype)
             start = stop
-    return found
+    return tensors

@@ -50,17 +50,20 @@ def read_for_rejoin(
     if rank 0 has no checkpoint.
     """
     transport = declare(transport, SHARED_STATE)
-    held: list[Snapshot] = []
+    held: list[Snapshot] = []  # Only rank 0 gets an entry.
 
     def read() -> str:
-        found = store.read(solo(), ())
-        held.extend([] if found is None else [found])
-        return "" if found is None else json.dumps([found.round, found.meta, found.format])
+        snapshot = store.read(solo(), party_ids=())
+        if snapshot is None:
+            return ""
+        held.append(snapshot)
+        return json.dumps([snapshot.round, snapshot.meta, snapshot.format])
 
     if not (header := on_root(transport, read)):
         return None
-    contiguous = {name: one.contiguous() for snapshot in held for name, one in snapshot.tensors.items()}
+
+    contiguous = {name: tensor.contiguous() for snapshot in held for name, tensor in snapshot.tensors.items()}
     tensors = load(broadcast_bytes(transport, save(contiguous) if held else None))
     round_, meta, format_ = json.loads(header)
-    own = store.newest_of(party_ids)
-    return Snapshot(round_, tensors, own, meta, party_ids, format=format_)
+    party_states = store.newest_of(party_ids)
+    return Snapshot(round_, tensors, party_states, meta, party_ids, format=format_)

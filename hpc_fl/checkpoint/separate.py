@@ -54,12 +54,13 @@ def common_folder(
     """
     # Use a fresh name, because network file systems cache failed lookups.
     name = on_root(transport, lambda: _claim(first / f"{_MARK}-{secrets.token_hex(8)}"))
-    seen = on_every(
-        transport, lambda: os.access((own if keep_own and transport.rank else first) / name, os.F_OK)
-    )
+    searched = own if keep_own and transport.rank != 0 else first
+    seen = on_every(transport, lambda: os.access(searched / name, os.F_OK))
     on_root(transport, (first / name).unlink)
     if all(seen):
         return first, transport
+
+    # Ranks that read the same random mark share a folder.
     folder = first if seen[transport.rank] else own
     on_every(transport, lambda: _claim(folder / _MARK))
     marks = on_every(transport, (folder / _MARK).read_text)
@@ -134,7 +135,7 @@ class SeparateStores:
         common = set.intersection(*map(set, rounds))
         problems = []
         if not common:
-            problems = [f"rank {rank} has rounds {found or 'none'}" for rank, found in enumerate(rounds)]
+            problems = [f"rank {rank} has rounds {stored or 'none'}" for rank, stored in enumerate(rounds)]
         for round in sorted(common, reverse=True):
             snapshot, problem = self._read_round(transport, party_ids, round, lazy)
             if not problem:
@@ -161,8 +162,9 @@ class SeparateStores:
             checksum = 0 if snapshot is None else _checksum(snapshot.tensors)
         except CheckpointError as error:
             problem = f"{self._store.root}: {error}"
-        if found := all_problems(transport, problem, f"rank {transport.rank} cannot read round {round}"):
-            return None, found
+
+        if problems := all_problems(transport, problem, f"rank {transport.rank} cannot read round {round}"):
+            return None, problems
         same = len(set(allgather_json(transport, checksum))) == 1
         return snapshot, "" if same else f"round {round} is not of the same run at all sites"
 

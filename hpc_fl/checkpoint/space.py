@@ -39,23 +39,27 @@ def require_space(
     """
     free = _free_bytes(folder)
     room = f"{gethostname()}: {folder} has {format_bytes(free or 0)} free, and"
-    full = (
+
+    error = (
         f"{room} a checkpoint takes at least {format_bytes(nbytes)}: make room, or choose another folder "
         "with --run-dir"
     )
     summary = f"rank {transport.rank} has no room for a checkpoint"
-    if found := all_problems(transport, full if free is not None and free < nbytes else "", summary):
-        raise CheckpointError(found)
+    lacks_room_for_one = free is not None and free < nbytes
+    if problems := all_problems(transport, error if lacks_room_for_one else "", summary):
+        raise CheckpointError(problems)
+
     least = (keep + 1) * nbytes
     needed = max(least, estimate) + 2 * frozen
     size = "the checkpoints will take about" if estimate > least else f"{keep + 1} checkpoints take at least"
     remedy = "set checkpoint.keep=1" if keep > 1 else "choose another folder with --run-dir"
     if 4 * frozen > needed:
         remedy = "set checkpoint.frozen=false"
-    short = f"{room} {size} {format_bytes(needed)}: make room, or {remedy}"
+    warning = f"{room} {size} {format_bytes(needed)}: make room, or {remedy}"
     summary = f"rank {transport.rank} has no room for {keep + 1} checkpoints"
-    if found := all_problems(transport, short if free is not None and free < needed else "", summary):
-        note(f"warning: {found}")
+    lacks_room_for_all = free is not None and free < needed
+    if problems := all_problems(transport, warning if lacks_room_for_all else "", summary):
+        note(f"warning: {problems}")
 
 
 def _free_bytes(folder: Path) -> int | None:

@@ -203,28 +203,29 @@ class CheckpointStore:
         folders = [Path(name) for name in on_root(transport, lambda: self._candidates(round))]
         if not folders:
             return None
-        found = self._newest_intact(folders, partial(read_folder, party_ids=party_ids, lazy=lazy), transport)
-        on_every(transport, lambda: _require_parties(found, party_ids))
-        return found
+        load = partial(read_folder, party_ids=party_ids, lazy=lazy)
+        snapshot = self._newest_intact(folders, load, transport)
+        on_every(transport, lambda: _require_parties(snapshot, party_ids))
+        return snapshot
 
     def newest_of(self, party_ids: Sequence[int]) -> dict[int, dict[str, Tensor]]:
         """Return each party's most recent state in this rank's root, omitting parties that have none."""
-        found: dict[int, dict[str, Tensor]] = {}
+        states: dict[int, dict[str, Tensor]] = {}
         missing = set(party_ids)
         for round in reversed(self.rounds()):
             if missing:
                 with suppress(DamagedError, OSError):
                     snapshot = read_folder(self.root / layout.folder_name(round), sorted(missing))
-                    found |= snapshot.parties
+                    states |= snapshot.parties
                     missing -= set(snapshot.hosted)
-        return found
+        return states
 
     def model_file(self, round: int) -> Path | None:
         """Return the model file of a round's checkpoint in this rank's root, or None unless it is intact."""
         folder = self.root / layout.folder_name(round)
         with suppress(DamagedError, OSError):
             if (record := read_manifest(folder).files.get(MODEL)) is not None:
-                open_tensors(folder / MODEL, record, lambda _: False)
+                open_tensors(folder / MODEL, record, wanted=lambda _: False)  # Only verifies the file.
                 return folder / MODEL
         return None
 
@@ -273,10 +274,10 @@ class CheckpointStore:
                 snapshot = load(folder)
             except (DamagedError, OSError) as error:
                 problem = str(error)
-            found = all_problems(transport, problem, f"rank {transport.rank} cannot read it")
-            if snapshot is not None and not found:
+            problems = all_problems(transport, problem, f"rank {transport.rank} cannot read it")
+            if snapshot is not None and not problems:
                 return snapshot
-            refused.append(f"{folder.name} is refused: {found}")
+            refused.append(f"{folder.name} is refused: {problems}")
             if transport.rank == 0:
                 self._warn(refused[-1])
         raise CheckpointError(
@@ -291,11 +292,13 @@ def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
     if rank == 0:
         files[SERVER] = write_tensors(folder / SERVER, snapshot.tensors)
         files[MODEL] = write_tensors(folder / MODEL, snapshot.model)
+
     name = f"parties-{rank:04d}.safetensors"
     states = {party: state for party, state in snapshot.parties.items() if state}
     if states:
         named = {f"{party}/{key}": value for party, state in states.items() for key, value in state.items()}
         files[name] = write_tensors(folder / name, named)
+
     stateless = np.setdiff1d(np.asarray(snapshot.hosted, np.int64), list(snapshot.parties))
     return {
         "round": snapshot.round,
@@ -310,6 +313,7 @@ def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
     rounds = [part["round"] for part in parts]
     if len(set(rounds)) > 1:
         raise CheckpointError(f"the ranks disagree on the round ({rounds}, by rank): call write() in step")
+
     files: dict[str, FileRecord] = {}
     parties: dict[int, str] = {}
     hosts: dict[int, int] = {}
@@ -321,7 +325,9 @@ def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
                 raise CheckpointError(
                     f"party {party} is on ranks {hosts[party]} and {rank}: host it on one rank"
                 )
-    stateless, empty = ([one for part in parts for one in part[kind]] for kind in ("stateless", "empty"))
+
+    stateless = [id_range for part in parts for id_range in part["stateless"]]
+    empty = [id_range for part in parts for id_range in part["empty"]]
     return Manifest(snapshot.round, snapshot.meta, files, parties, stateless, snapshot.format, empty)
 
 
@@ -347,12 +353,14 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
     """
     manifest = read_manifest(folder)
     tensors = open_tensors(folder / SERVER, manifest.files[SERVER])
+
     listed = manifest.parties.keys() | set(_ids_in(manifest.empty).tolist())
     parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in listed}
     for name in dict.fromkeys(manifest.parties[party] for party in parties if party in manifest.parties):
-        found = open_tensors(folder / name, manifest.files[name], lambda key: _party(key) in parties)
-        for key, tensor in found.items():
+        stored = open_tensors(folder / name, manifest.files[name], lambda key: _party(key) in parties)
+        for key, tensor in stored.items():
             parties[_party(key)][key.partition("/")[2]] = tensor
+
     known = np.union1d(_ids_in(manifest.stateless), list(parties)).astype(np.int64)
     hosted: list[int] = np.asarray(party_ids, np.int64)[np.isin(party_ids, known)].tolist()
     snapshot = Snapshot(manifest.round, tensors, parties, manifest.meta, hosted, format=manifest.run_format)

@@ -51,7 +51,8 @@ class _OpenFile:
         except FileNotFoundError as error:
             raise DamagedError(f"{path.name} is missing") from error
         weakref.finalize(self, self.file.close)
-        self._path, self._opened = path, os.fstat(self.file.fileno())
+        self._path = path
+        self._opened = os.fstat(self.file.fileno())
 
     def verify(self, record: FileRecord) -> None:
         """Raise DamagedError unless the file has the size and the SHA-256 of ``record``."""
@@ -70,11 +71,13 @@ class _OpenFile:
         try:
             if length > self._opened.st_size:
                 raise ValueError("its header is longer than the file")
+            header = json.loads(self.file.read(length))
+            data_start = 8 + length
             return {
                 name: _Entry(
-                    _DTYPES_BY_NAME[one["dtype"]], tuple(one["shape"]), 8 + length + one["data_offsets"][0]
+                    _DTYPES_BY_NAME[info["dtype"]], tuple(info["shape"]), data_start + info["data_offsets"][0]
                 )
-                for name, one in sorted(json.loads(self.file.read(length)).items())
+                for name, info in sorted(header.items())
                 if name != RESERVED_NAME
             }
         except (ValueError, LookupError, TypeError, AttributeError) as error:
@@ -116,13 +119,17 @@ def open_tensors(
     file = _OpenFile(path)
     if record is not None:
         file.verify(record)
-    return {
-        name: file.read(entry, 0, prod(entry.shape)).view(entry.shape)
-        if prod(entry.shape) <= _SMALL
-        else LazyTensor(entry.shape, entry.dtype, partial(file.read, entry))
-        for name, entry in file.entries().items()
-        if wanted(name)
-    }
+
+    tensors: dict[str, Tensor] = {}
+    for name, entry in file.entries().items():
+        if not wanted(name):
+            continue
+        count = prod(entry.shape)
+        if count <= _SMALL:
+            tensors[name] = file.read(entry, 0, count).view(entry.shape)
+        else:
+            tensors[name] = LazyTensor(entry.shape, entry.dtype, partial(file.read, entry))
+    return tensors
 
 
 def map_tensors(path: Path) -> dict[str, Tensor]:
@@ -137,9 +144,11 @@ def map_tensors(path: Path) -> dict[str, Tensor]:
     memory = None
     with IfSupported():
         memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NORESERVE)
+
     tensors = {}
     for name, entry in entries.items():
-        if (count := prod(entry.shape)) and memory is not None:
+        count = prod(entry.shape)
+        if count and memory is not None:
             flat = torch.frombuffer(memory, dtype=entry.dtype, count=count, offset=entry.offset)
             tensors[name] = flat.view(entry.shape)
         else:

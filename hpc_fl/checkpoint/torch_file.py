@@ -29,7 +29,9 @@ _HAS_DESCRIPTOR: Final = 0x8
 def write_torch_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
     """Write ``tensors``, which may be lazy or on any device, as a dictionary of CPU tensors."""
     # These are never touched, so they occupy no memory. torch numbers storages in the order it meets them.
-    blanks = {name: torch.empty(one.shape, dtype=one.dtype, device="cpu") for name, one in tensors.items()}
+    blanks = {
+        name: torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu") for name, tensor in tensors.items()
+    }
     records = {f"data/{number}": tensor for number, tensor in enumerate(tensors.values())}
     with path.open("w+b") as file:
         with torch.serialization.skip_data():
@@ -52,13 +54,17 @@ def _fill(file: BinaryIO, member: ZipInfo, tensor: Tensor) -> bytes:
     if member.file_size != tensor.numel() * tensor.element_size():
         raise RuntimeError(f"torch {torch.__version__} left a gap of another size for {member.filename}")
     _skip_header(file, member.header_offset, _LOCAL_HEADER)
-    total = 0
+    crc = 0
     for chunk in byte_chunks(tensor):
         file.write(chunk)
-        total = crc32(chunk, total)
-    follows = member.flag_bits & _HAS_DESCRIPTOR
-    file.seek(file.tell() + _DESCRIPTOR_CRC if follows else member.header_offset + _LOCAL_CRC)
-    file.write(checksum := total.to_bytes(4, "little"))
+        crc = crc32(chunk, crc)
+
+    if member.flag_bits & _HAS_DESCRIPTOR:  # A descriptor follows the data, and holds the checksum.
+        file.seek(file.tell() + _DESCRIPTOR_CRC)
+    else:
+        file.seek(member.header_offset + _LOCAL_CRC)
+    checksum = crc.to_bytes(4, "little")
+    file.write(checksum)
     return checksum
 
 

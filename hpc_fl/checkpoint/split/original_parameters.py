@@ -30,7 +30,7 @@ class OriginalParameters:
     def _call(self, factory: Factory) -> nn.Module:
         module = factory()
         if isinstance(module, nn.Module):
-            self._by_module[module] = {name: ref(one) for name, one in _in_memory(module).items()}
+            self._by_module[module] = {name: ref(param) for name, param in _in_memory(module).items()}
         return module
 
     def restore(self, module: nn.Module) -> None:
@@ -74,7 +74,9 @@ class InitialValues:
     def __init__(self, module: nn.Module) -> None:
         self._by_layer = WeakKeyDictionary[nn.Module, dict[str, Tensor]]()
         for layer in module.modules():
-            self._by_layer[layer] = {name: one.to("cpu", copy=True) for name, one in _own(layer).items()}
+            self._by_layer[layer] = {
+                name: tensor.to("cpu", copy=True) for name, tensor in _own(layer).items()
+            }
 
     def restore(self, module: nn.Module) -> None:
         """Copy the values into the layers that ``module`` shares with the first one; forget the rest."""
@@ -105,13 +107,15 @@ def with_initial_values(factory: Factory | None) -> Factory | None:
 
 def _own(layer: nn.Module) -> dict[str, Tensor]:
     """Return a layer's own tensors that can change in training, without deferred or uninitialised ones."""
-    trained = [(name, one) for name, one in layer.named_parameters(recurse=False) if one.requires_grad]
+    trained = [(name, param) for name, param in layer.named_parameters(recurse=False) if param.requires_grad]
     tensors = [*trained, *layer.named_buffers(recurse=False)]
     return {
-        name: one.data for name, one in tensors if type(one) in (nn.Parameter, Tensor) and not one.is_meta
+        name: tensor.data
+        for name, tensor in tensors
+        if type(tensor) in (nn.Parameter, Tensor) and not tensor.is_meta
     }
 
 
 def _in_memory(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return the ordinary parameters by name; deferred and uninitialised ones are subclasses."""
-    return {name: one for name, one in module.named_parameters() if type(one) is nn.Parameter}
+    return {name: param for name, param in module.named_parameters() if type(param) is nn.Parameter}

@@ -44,7 +44,7 @@ class RankLayout:
         if party is None:
             return cls(segments, [0] * len(segments))
         names = allgather_json(party, [segment.name for segment in segments])
-        owners = {name: rank for rank, own in enumerate(names) for name in own}
+        owners = {name: rank for rank, rank_names in enumerate(names) for name in rank_names}
         whole = [
             Segment(name, 0, 0, tuple(tensor.shape), torch.float32)
             for name, tensor in named_tensors(model.module).items()
@@ -55,10 +55,10 @@ class RankLayout:
     def join(self, parts: Mapping[int, Tensor]) -> Tensor | None:
         """Lazily join the ranks' tensors along the last dimension, or return None if they do not fit."""
         leading = next(iter(parts.values())).shape[:-1]
-        expected = {rank: (*leading, own[-1].stop) for rank, own in self.local.items()}
+        expected = {rank: (*leading, segments[-1].stop) for rank, segments in self.local.items()}
         if not expected or expected != {rank: part.shape for rank, part in parts.items() if part.numel()}:
             return None
-        local = {segment.name: segment for own in self.local.values() for segment in own}
+        local = {segment.name: segment for segments in self.local.values() for segment in segments}
         ranges = [
             _in_row(parts[owner], row, local[segment.name])
             for row in range(prod(leading))
@@ -73,8 +73,8 @@ class RankLayout:
     def select(self, whole: Tensor, rank: int) -> Tensor:
         """Lazily select one rank's part of a tensor; the inverse of :meth:`join`."""
         leading = whole.shape[:-1]
-        own = [segment for segment, owner in self._owned if owner == rank]
-        ranges = [_in_row(whole, row, segment) for row in range(prod(leading)) for segment in own]
+        segments = [segment for segment, owner in self._owned if owner == rank]
+        ranges = [_in_row(whole, row, segment) for row in range(prod(leading)) for segment in segments]
         return concatenated(ranges, (*leading, self.local[rank][-1].stop))
 
 

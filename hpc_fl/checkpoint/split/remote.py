@@ -47,13 +47,14 @@ class RemoteTensors:
             for index, (name, tensor) in enumerate(tensors.items(), len(self._offered))
         ]
         self._offered += tensors.values()
-        found: dict[str, dict[int, Tensor]] = {}
+
+        by_name: dict[str, dict[int, Tensor]] = {}
         for rank, entries in enumerate(allgather_json(party, described)):
             for name, index, shape, type_name in entries:
                 dtype = getattr(torch, type_name)
                 remote = LazyTensor(shape, dtype, partial(self._fetch, party, rank, index, dtype))
-                found.setdefault(name, {})[rank] = tensors[name] if rank == party.rank else remote
-        return found
+                by_name.setdefault(name, {})[rank] = tensors[name] if rank == party.rank else remote
+        return by_name
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -87,6 +88,7 @@ class RemoteTensors:
         return values
 
     def _serve(self, party: Transport, reader: int) -> None:
+        """Answer the requests of the rank ``reader`` until it ends its turn."""
         request = np.empty(4, np.int64)
         while True:
             party.broadcast(request, reader)

@@ -64,21 +64,30 @@ class Resharding:
         former = {rank: self._fragments(self.before, rank) for rank in self.before.local}
         sources: dict[str, dict[str, Range]] = {}
         for match in filter(None, map(_EXCHANGE.fullmatch, list(by_rank))):
-            parts = [(part, former[rank][int(match[1] or 0)]) for rank, part in by_rank[match[0]].items()]
-            if not RECOMPUTED.fullmatch(match[0]) and all(
+            stored_name = match[0]
+            fragment_number = int(match[1] or 0)
+            vector_name = match[2]
+            parts = [(part, former[rank][fragment_number]) for rank, part in by_rank[stored_name].items()]
+            if not RECOMPUTED.fullmatch(stored_name) and all(
                 part.shape == (fragment[-1].stop - fragment[0].start,) for part, fragment in parts
             ):
-                del by_rank[match[0]]
-                ranges = sources.setdefault(match[2], {})
+                del by_rank[stored_name]
+                ranges = sources.setdefault(vector_name, {})
                 for part, fragment in parts:
                     first = fragment[0].start
-                    ranges |= {one.name: Range(part, one.start - first, one.stop - first) for one in fragment}
+                    ranges |= {
+                        segment.name: Range(part, segment.start - first, segment.stop - first)
+                        for segment in fragment
+                    }
+
         vectors: dict[str, Tensor] = {}
         for number, fragment in enumerate(self._fragments(self.after, self.rank)):
             prefix = "exchange" if self.fragmenter is None else f"exchange.{number}"
             for name, ranges in sources.items():
-                found = [ranges.get(one.name) or _zeros(one.stop - one.start) for one in fragment]
-                vectors[f"{prefix}.{name}"] = concatenated(found)
+                pieces = [
+                    ranges.get(segment.name) or _zeros(segment.stop - segment.start) for segment in fragment
+                ]
+                vectors[f"{prefix}.{name}"] = concatenated(pieces)
         return vectors
 
     def _updates_in_flight(self, whole: dict[str, Tensor], by_rank: ByRank) -> dict[str, Tensor]:
@@ -88,13 +97,15 @@ class Resharding:
             return {}
         if len(schedules[0]) == 1:  # a single fragment is the whole model under any split
             return {_DUE: schedules[0]}
+
         pending = set[str]()
         for rank, schedule in schedules.items():
             rows = materialize(schedule).tolist()
             for fragment, (due, weight) in zip(self._fragments(self.before, rank), rows, strict=True):
                 if due and weight > 0:
                     pending.update(segment.name for segment in fragment)
-        early = [(one.start, one.stop) for one in self.after.local[self.rank] if one.name in pending]
+        rank_segments = self.after.local[self.rank]
+        early = [(segment.start, segment.stop) for segment in rank_segments if segment.name in pending]
         return {
             _DUE: torch.zeros(schedules[0].shape, dtype=torch.float32),
             EARLY: torch.tensor(early, dtype=torch.int64),
@@ -102,7 +113,7 @@ class Resharding:
 
 
 def _pad_residual_slices(by_rank: ByRank) -> None:
-    """Give the slices that two levels store the length of a whole residual."""
+    """Pad each residual slice of a two-level exchange with zeros to the length of a whole residual."""
     for prefix in [name.removesuffix("_slice") for name in by_rank if name.endswith(".residual_slice")]:
         places = by_rank.pop(f"{prefix}_place")
         for rank, part in by_rank.pop(f"{prefix}_slice").items():

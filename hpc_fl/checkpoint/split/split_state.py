@@ -50,7 +50,8 @@ class SplitState:
         self._model = model
         self._party = party
         self._fragmenter = fragmenter
-        self._rank, self._ranks = (0, 1) if party is None else (party.rank, party.size)
+        self._rank = 0 if party is None else party.rank
+        self._ranks = 1 if party is None else party.size
         self._parameters = RankLayout.gather(model, model.segments, party)
         self._statistics = RankLayout.gather(model, model.buffer_segments, party)
         self._values = RankLayout.gather(model, (*model.segments, *model.buffer_segments), party)
@@ -74,10 +75,14 @@ class SplitState:
         for name, parts in remote.offer(state).items():
             if _of_one_tensor(name):
                 stored[name] = parts[min(parts)]
-            elif joined := [whole for one in self._layouts(name) if (whole := one.join(parts)) is not None]:
-                stored[name] = joined[0]
+                continue
+            joins = [layout.join(parts) for layout in self._layouts(name)]
+            if fitting := [whole for whole in joins if whole is not None]:
+                stored[name] = fitting[0]
             else:
                 others[name] = parts
+
+        # Any other tensor is stored once if it is equal on all ranks, and otherwise for each rank.
         digests = allgather_json(
             self._party, {name: _digest(state[name]) for name in others if name in state}
         )
@@ -96,9 +101,12 @@ class SplitState:
     def may_fit(self, stored: State) -> bool:
         """Return whether a party's state of format 3 may have been stored with this rank's present layers."""
         suffix = f"@{self._rank}/{self._ranks}"
-        own = {name.removesuffix(suffix): one for name, one in stored.items() if name.endswith(suffix)}
-        places = {name: one for name, one in stored.items() if name.endswith(".place")}  # equal on all ranks
-        return unrecorded_split.fits(own | places, self._model.segments, self._fragmenter)
+        rank_state = {
+            name.removesuffix(suffix): tensor for name, tensor in stored.items() if name.endswith(suffix)
+        }
+        # The places are equal on all ranks, so their names have no suffix.
+        places = {name: tensor for name, tensor in stored.items() if name.endswith(".place")}
+        return unrecorded_split.fits(rank_state | places, self._model.segments, self._fragmenter)
 
     def select(
         self, stored: State, meta: Mapping[str, Any], lost: set[str], *, same_cuts: bool
@@ -117,31 +125,36 @@ class SplitState:
         ranks = meta.get("party_ranks", 1)
         if ranks == self._ranks == 1:
             return dict(stored)
+
         before = self._stored_layout(meta)
         whole, by_rank = self._classify(stored, ranks)
         if before is not None:
             same_cuts = before.owners == self._parameters.owners
         unchanged = same_cuts and ranks == self._ranks
-        own: dict[str, Tensor] = {}
+
+        rank_state: dict[str, Tensor] = {}
         if unchanged:
-            own = {name: parts[self._rank] for name, parts in by_rank.items() if self._rank in parts}
+            rank_state = {name: parts[self._rank] for name, parts in by_rank.items() if self._rank in parts}
         else:
             if before is not None:
-                own = Resharding(before, self._parameters, self._rank, self._fragmenter)(whole, by_rank)
+                reshard = Resharding(before, self._parameters, self._rank, self._fragmenter)
+                rank_state = reshard(whole, by_rank)
             lost.update(name for name in by_rank if not RECOMPUTED.fullmatch(name))
-        own = self._own_slices(whole) | own
+        rank_state = self._own_slices(whole) | rank_state
+
         if before is not None:
-            return _renumbered(own, {index: local for local, index in enumerate(self._indices)})
+            return _renumbered(rank_state, {index: local for local, index in enumerate(self._indices)})
         # Before format 4, each rank numbered its optimiser state from 0.
         if unchanged:
-            return own
-        lost.update(filter(_OPTIMIZER.fullmatch, own))
-        return _renumbered(own, {})
+            return rank_state
+        lost.update(filter(_OPTIMIZER.fullmatch, rank_state))
+        return _renumbered(rank_state, indices={})
 
     def _stored_layout(self, meta: Mapping[str, Any]) -> RankLayout | None:
         """Return the split that wrote a checkpoint, or None for ranks that did not record theirs."""
         segments = self._parameters.segments
-        owners = meta.get("owners", [0] * len(segments) if meta.get("party_ranks", 1) == 1 else None)
+        default_owners = [0] * len(segments) if meta.get("party_ranks", 1) == 1 else None
+        owners = meta.get("owners", default_owners)
         if owners is not None and len(owners) != len(segments):
             raise CheckpointError(
                 f"the checkpoint has {len(owners)} trainable tensors and the model has {len(segments)}. "
@@ -156,28 +169,32 @@ class SplitState:
         for name, tensor in stored.items():
             if match := _OF_RANK.fullmatch(name):
                 by_rank.setdefault(match[1], {})[int(match[2])] = tensor
-            elif name.startswith("exchange.") and not any(one.fits(tensor) for one in self._layouts(name)):
+            elif name.startswith("exchange.") and not any(
+                layout.fits(tensor) for layout in self._layouts(name)
+            ):
                 by_rank[name] = dict.fromkeys(range(ranks), tensor)
             else:
                 whole[name] = tensor
         return whole, by_rank
 
     def _own_slices(self, whole: State) -> dict[str, Tensor]:
-        own = {}
+        slices = {}
         for name, tensor in whole.items():
-            layout = next((one for one in self._layouts(name) if one.fits(tensor)), None)
+            layout = next((layout for layout in self._layouts(name) if layout.fits(tensor)), None)
             if layout is not None:
                 if self._rank in layout.local:
-                    own[name] = layout.select(tensor, self._rank)
+                    slices[name] = layout.select(tensor, self._rank)
             elif not name.startswith(_BUFFER) or self._model.share.holds(name.removeprefix(_BUFFER)):
-                own[name] = tensor
-        return own
+                slices[name] = tensor
+        return slices
 
     def _layouts(self, name: str) -> tuple[RankLayout, ...]:
         """Return the layouts that a tensor of this name may have; its length alone can be a coincidence."""
         if _of_one_tensor(name):
             return ()
-        return self._parameters, self._values, *([self._statistics] if STATISTICS in name else [])
+        if STATISTICS in name:
+            return self._parameters, self._values, self._statistics
+        return self._parameters, self._values
 
 
 def _of_one_tensor(name: str) -> bool:

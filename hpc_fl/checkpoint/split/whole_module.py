@@ -76,11 +76,12 @@ def host_tensors(
     mapped: dict[str, Tensor] = {}
     on_every(world, lambda: mapped.update((map_tensors(frozen) if frozen else {}) | map_tensors(file)))
     tensors = {name: mapped[key] for key, name in first_names(module).items() if key in mapped}
+
     remote = RemoteTensors(party)
     omitted = remote.offer(
         {
-            name: one
-            for name, one in named_tensors(module).items()
+            name: tensor
+            for name, tensor in named_tensors(module).items()
             if name not in tensors and share.holds(name)
         }
     )
