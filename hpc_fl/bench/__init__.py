@@ -38,10 +38,10 @@ class BenchmarkOptions(dict[str, str]):
 
     def names(self, key: str, known: Mapping[str, object]) -> tuple[str, ...]:
         """Parse an option as comma-separated keys of ``known``, or raise :class:`ConfigError`."""
-        found = tuple(filter(None, self[key].split(",")))
-        if bad := [name for name in found if name not in known]:
-            raise ConfigError(f"{key}: got {bad[0]!r}, expected any of {', '.join(known)}")
-        return found
+        names = tuple(filter(None, self[key].split(",")))
+        if unknown := [name for name in names if name not in known]:
+            raise ConfigError(f"{key}: got {unknown[0]!r}, expected any of {', '.join(known)}")
+        return names
 
     def numbers(self, key: str, least: int = 1) -> tuple[int, ...]:
         """Parse an option as comma-separated integers, such as ``4,25e6``.
@@ -49,18 +49,19 @@ class BenchmarkOptions(dict[str, str]):
         Raises :class:`ConfigError` if one is not a number or is below ``least``.
         """
         try:
-            found = tuple(int(float(word)) for word in self[key].split(",") if word)
+            numbers = tuple(int(float(word)) for word in self[key].split(",") if word)
         except ValueError:
-            found = (least - 1,)
-        if any(number < least for number in found):
+            numbers = (least - 1,)  # Fails the check below.
+        if any(number < least for number in numbers):
             raise ConfigError(f"{key}: got {self[key]!r}, expected numbers of at least {least}")
-        return found
+        return numbers
 
     def number(self, key: str, least: int = 1) -> int:
         """Parse an option as one integer of at least ``least``, or raise :class:`ConfigError`."""
-        if len(found := self.numbers(key, least)) != 1:
+        numbers = self.numbers(key, least)
+        if len(numbers) != 1:
             raise ConfigError(f"{key}: got {self[key]!r}, expected one number of at least {least}")
-        return found[0]
+        return numbers[0]
 
 
 def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, quick: bool = False) -> bool:
@@ -87,14 +88,20 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
     minutes = BENCHMARKS[name].minutes
     quick_options = BENCHMARKS[name].quick
+
+    # Parse the options. Of two with one key the later wins, so the quick settings come first.
     if any("config" in declared for declared in BENCHMARKS[name].case_options.values()):
         # A configuration file is given as for ``hpc-fl train``.
-        options = [one if "=" in one else f"config={one}" for one in options]
-        if len(files := [one for one in options if one.startswith("config=")]) > 1:
+        options = [option if "=" in option else f"config={option}" for option in options]
+        files = [option for option in options if option.startswith("config=")]
+        if len(files) > 1:
             raise ConfigError(f"{files[1]}: give only one configuration file; options are written key=value")
-    pairs = [option.partition("=") for option in [*(quick_options.split() if quick else ()), *options]]
-    if bad := [key for key, sign, _ in pairs if not sign]:
-        raise ConfigError(f"bench {name}: {bad[0]!r}: options are written key=value")
+    presets = quick_options.split() if quick else []
+    pairs = [option.partition("=") for option in [*presets, *options]]
+    if malformed := [key for key, sign, _ in pairs if not sign]:
+        raise ConfigError(f"bench {name}: {malformed[0]!r}: options are written key=value")
+
+    # A benchmark may print its records itself, with a function named ``show``.
     module = import_module(f"hpc_fl.bench.{name}")
     show = getattr(module, "show", print_records)
     head = header(name)
@@ -107,9 +114,11 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     say(f"bench {name}: {duration}")
     if quick:
         say("The targets are set for the full size, so --quick checks none.")
-    for found in module.run({key: value for key, _, value in pairs}):
+
+    for case_records in module.run({key: value for key, _, value in pairs}):
         measured = [
-            replace(one, bar=None, holds=None) if quick and one.bar is not None else one for one in found
+            replace(record, bar=None, holds=None) if quick and record.bar is not None else record
+            for record in case_records
         ]
         show(measured)
         records += measured

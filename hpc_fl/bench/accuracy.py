@@ -30,7 +30,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("accuracy", options, configs=str(CONFIGS))
     for name in track({name: name for name in opts.names("case", TARGETS)}):
         rounds, percent = TARGETS[name]
-        rounds = opts.number("rounds") if opts["rounds"] else rounds
+        if opts["rounds"]:
+            rounds = opts.number("rounds")
         config = Path(opts["configs"]) / f"{name}.yaml"
         runs = Runs(config, rounds, opts.number("ranks"), opts.numbers("seeds", 0))
         results = runs.each()
@@ -77,30 +78,38 @@ class Runs:
         if not self.config.exists():
             advice = "give the examples' folder with bench accuracy configs=FOLDER"
             raise ConfigError(f"{self.config}: not found; {advice}")
+
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary) / "run"
             quiet = [f"telemetry.{key}=false" for key in ("progress", "tensorboard", "report")]
             fixed = [f"seed={seed}", f"rounds={self.rounds}", "evaluate.parties=false", *quiet]
             command = [*module_command(), "train", str(self.config), *fixed, *settings]
             run_command([*command, "-n", str(self.ranks), "--run-dir", str(folder)])
-            first = read_jsonl(folder / "events.jsonl")[0]
+            first_event = read_jsonl(folder / "events.jsonl")[0]
             rounds = read_jsonl(folder / "metrics.jsonl")
-        exchanged = [sent for kind, sent in rounds[-2:][0]["bytes_sent"].items() if kind != "control"]
+
+        second_to_last = rounds[-2:][0]  # or the only round
+        exchanged = [sent for kind, sent in second_to_last["bytes_sent"].items() if kind != "control"]
         return {
             "accuracy": rounds[-1].get("accuracy"),
             "accuracies": [record["accuracy"] for record in rounds if "accuracy" in record],
             "seconds": [record.get("virtual_seconds", record["elapsed"]) for record in rounds],
             "bits": rounds[-1].get("bits_per_byte"),
             "losses": [record["loss"] for record in rounds if "loss" in record],
-            "parameters": first["parameters"],
-            "threads": int(first["facts"]["threads"]),
+            "parameters": first_event["parameters"],
+            "threads": int(first_event["facts"]["threads"]),
             "bytes": max(map(sum, zip(*exchanged, strict=True))),
         }
 
     def facts(self, results: RunResults) -> dict[str, Any]:
         """Return the record fields ``n``, ``ranks``, ``threads`` and ``bytes`` of these results."""
-        one = results[0]
-        return {"n": one["parameters"], "ranks": self.ranks, "threads": one["threads"], "bytes": one["bytes"]}
+        first_run = results[0]
+        return {
+            "n": first_run["parameters"],
+            "ranks": self.ranks,
+            "threads": first_run["threads"],
+            "bytes": first_run["bytes"],
+        }
 
     def compared(
         self, title: str, results: RunResults, reference: tuple[str, RunResults], margin: float | None
@@ -114,7 +123,7 @@ class Runs:
             margin: The percentage points by which the runs may trail the baseline. A negative margin requires
                 a lead, and None sets no target.
         """
-        baseline, others = reference
+        baseline, baseline_results = reference
         accuracy = _mean_accuracy_percent(results)
-        baseline_accuracy = _mean_accuracy_percent(others)
+        baseline_accuracy = _mean_accuracy_percent(baseline_results)
         return Record.accuracy(title, accuracy, baseline, baseline_accuracy, margin, **self.facts(results))

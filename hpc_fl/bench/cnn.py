@@ -52,6 +52,7 @@ def _round_seconds(build: Callable[[Task], nn.Module], task: Task, case: str) ->
     x = rng.random((_PARTIES * task.samples, *task.shape), np.float32)
     y = rng.integers(task.classes, size=len(x))
     dataset = from_arrays("noise", x, y, x[:_TEST_SAMPLES], y[:_TEST_SAMPLES], classes=task.classes)
+
     settings: Mapping[str, Any] = {
         "rounds": 2,
         "parties": _PARTIES,
@@ -63,9 +64,8 @@ def _round_seconds(build: Callable[[Task], nn.Module], task: Task, case: str) ->
     }
     with tempfile.TemporaryDirectory() as folder:
         run_dir = Path(folder, "run")
-        train(
-            make_config({**settings, **QUIET}), model=partial(build, task), dataset=dataset, run_dir=run_dir
-        )
+        config = make_config({**settings, **QUIET})
+        train(config, model=partial(build, task), dataset=dataset, run_dir=run_dir)
         return float(read_jsonl(run_dir / "metrics.jsonl")[-1]["seconds"]["train"])
 
 

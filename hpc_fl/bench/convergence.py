@@ -48,8 +48,10 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         case, codec = CASES[name]
         # Compressing each party's update is the hardest case, and does not depend on the number of ranks.
         results = runs.each(f"exchange.codec={codec}", "exchange.collective=allgather")
+
         # Nothing is sent on one rank.
-        plain = dense[0]["bytes"]
-        share = f", {100 * results[0]['bytes'] / plain:.1f}% bytes" if plain else ""
+        dense_bytes = dense[0]["bytes"]
+        share = f", {100 * results[0]['bytes'] / dense_bytes:.1f}% bytes" if dense_bytes else ""
         title = f"{case}, {runs.rounds} rounds{share}"
-        yield [runs.compared(title, results, ("dense", dense), MARGIN if name in WITH_TARGET else None)]
+        margin = MARGIN if name in WITH_TARGET else None
+        yield [runs.compared(title, results, ("dense", dense), margin)]

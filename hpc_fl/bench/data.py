@@ -67,8 +67,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 
 def _time(workers: int, samples: int, rounds: int) -> Record:
-    ours, theirs, n = run_worker(time_rounds, workers, samples, rounds)
-    return Record.of(f"round, {workers} workers", ours, "DataLoader loop", theirs, TIME_TARGET, n=n)
+    seconds, plain_seconds, n = run_worker(time_rounds, workers, samples, rounds)
+    return Record.of(f"round, {workers} workers", seconds, "DataLoader loop", plain_seconds, TIME_TARGET, n=n)
 
 
 def _memory(samples: int) -> Record:
@@ -82,7 +82,8 @@ def time_rounds(workers: int, samples: int, rounds: int) -> tuple[float, float, 
     """Return the median seconds of a round and of the plain loop's, and the number of parameters."""
     with worker(threads=1) as (transport, folder):
         session = _session(transport, folder, samples, workers)
-        federation, plain = session.federation, _PlainLoop(session, Images(samples), workers)
+        federation = session.federation
+        plain = _PlainLoop(session, Images(samples), workers)
         federation.begin()
 
         def ours() -> None:
@@ -100,7 +101,7 @@ def time_rounds(workers: int, samples: int, rounds: int) -> tuple[float, float, 
 def peak_megabytes(samples: int) -> float:
     """Return the peak memory of a whole run of one epoch, whose evaluation also reads every sample."""
     with worker(threads=1) as (transport, folder):
-        _session(transport, folder, samples, 0).run()
+        _session(transport, folder, samples, workers=0).run()
     return resident()["VmHWM"] / 1e6
 
 
@@ -146,7 +147,10 @@ class _PlainLoop:
         work = self._context.work
         parties = range(_PARTIES)
         plan = plan_batches(work.steps, self._rows.sizes, parties, work.seed, self._round)
-        self._steps, self._round = plan.steps.tolist(), self._round + 1
+        self._steps = plan.steps.tolist()
+        self._round += 1
+
+        # In place, because the loader holds this list as its batch sampler.
         self._batches[:] = [
             self._rows[party][plan.rows[step, party, : plan.sizes[step, party]]].tolist()
             for party in parties

@@ -75,17 +75,18 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     names = opts.names("model", MODELS)
     epsilons = _positive(opts, "epsilon")
     grid = [
-        Hyperparameters(*one)
-        for one in product(opts.numbers("epochs"), opts.numbers("batches"), _positive(opts, "lr"))
+        Hyperparameters(*setting)
+        for setting in product(opts.numbers("epochs"), opts.numbers("batches"), _positive(opts, "lr"))
     ]
     tuning = opts.number("tuning")
     seeds = opts.number("seeds")
     times = opts.number("times")
-    _opacus()
+
+    _opacus()  # Fail early if Opacus is not installed.
     digits = data.digits()
     with warnings.catch_warnings():  # Opacus warns about its random source and about its own hooks.
         warnings.simplefilter("ignore", UserWarning)
-        for epsilon in track({f"epsilon {one:g}": one for one in epsilons if "accuracy" in cases}):
+        for epsilon in track({f"epsilon {value:g}": value for value in epsilons if "accuracy" in cases}):
             yield [_accuracy(digits, epsilon, grid, range(tuning), range(tuning, tuning + seeds))]
         for name in track({name: name for name in names if "step" in cases}):
             yield _step(digits, name, times)
@@ -95,7 +96,7 @@ def _positive(opts: BenchmarkOptions, key: str) -> list[float]:
     try:
         values = [float(word) for word in opts[key].split(",")]
     except ValueError:
-        values = [0.0]
+        values = [0.0]  # Fails the check below.
     if not all(value > 0 for value in values):
         raise ConfigError(f"{key}: got {opts[key]!r}, expected positive numbers")
     return values
@@ -121,15 +122,15 @@ def _accuracy(
         results = [trainer(digits, epsilon, best, seed) for seed in seeds]
         return fmean(results), f"{best}; standard error {pstdev(results) / sqrt(len(results)):.2f}"
 
-    (ours, our_setting) = measure(_train_ours)
-    (theirs, their_setting) = measure(_train_opacus)
+    accuracy, our_setting = measure(_train_ours)
+    opacus_accuracy, opacus_setting = measure(_train_opacus)
     return Record.of(
         f"digits, linear, epsilon {epsilon:g} ({our_setting})",
-        ours,
-        f"Opacus ({their_setting})",
-        theirs,
-        (theirs - MARGIN) / theirs,
-        holds=ours >= theirs - MARGIN,
+        accuracy,
+        f"Opacus ({opacus_setting})",
+        opacus_accuracy,
+        (opacus_accuracy - MARGIN) / opacus_accuracy,
+        holds=accuracy >= opacus_accuracy - MARGIN,
         unit="%",
         better="higher",
         n=len(digits.train),
@@ -168,8 +169,9 @@ def _train_opacus(digits: data.Dataset, epsilon: float, setting: Hyperparameters
     x, y = _tensors(digits.train)
     module = models.logistic(x.shape[1:], 10)
     steps = setting.epochs * setting.batches
-    multiplier = _opacus_multiplier(epsilon, 1 / setting.batches, steps)
-    _opacus_loop(module, x, y, 1 / setting.batches, multiplier, setting.lr, steps)()
+    sample_rate = 1 / setting.batches
+    multiplier = _opacus_multiplier(epsilon, sample_rate, steps)
+    _opacus_loop(module, x, y, sample_rate, multiplier, setting.lr, steps)()
     return _percent_correct(module, digits)
 
 
@@ -216,15 +218,22 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     module = MODELS[name](x.shape[1:], 10)
     # Opacus computes wrong gradients from channels-last images, which the cnn's bare layers do not make.
     layers = nn.Sequential(*module.children()) if name == "cnn" else module
-    opacus_steps = _opacus_loop(deepcopy(layers), x, y, _TIMED_BATCH / len(x), 1.0, 0.1, _TIMED_STEPS)
-    model, record = FlatModel(module), PrivacyRecord()
+    opacus_steps = _opacus_loop(
+        deepcopy(layers), x, y, rate=_TIMED_BATCH / len(x), multiplier=1.0, lr=0.1, steps=_TIMED_STEPS
+    )
+
+    model = FlatModel(module)
+    record = PrivacyRecord()
     work = LocalWork(
         LocalSteps(_TIMED_BATCH, steps=_TIMED_STEPS), OptimizerSpec(), LOSSES["cross_entropy"], 0
     )
     store = data.PartyStore(x, y, [0], [len(x)])
     settings = DpSgd(1.0, 1.0, "poisson")
     executor = PrivateExecutor(model, store, work, LocalBuffers(model), settings, record)
-    received, mechanism = model.values.clone(), GaussianMechanism(1.0, Event("sample", 1.0), record)
+    received = model.values.clone()
+    mechanism = GaussianMechanism(1.0, Event("sample", 1.0), record)
+
+    # The steps of both sides, and then the noise of both sides alone.
     subjects: list[Callable[[], object]] = [
         lambda: list(executor.train([0], received, 0)),
         opacus_steps,
@@ -232,13 +241,19 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
         lambda: [torch.normal(0.0, 1.0, p.shape).numel() for p in model.parameters * _TIMED_STEPS],
     ]
     seconds = interleave(*(partial(timed, subject) for subject in subjects), times=times, warmup=2)
-    ours, theirs, our_noise, their_noise = (total / _TIMED_STEPS for total in seconds)
+    our_step, opacus_step, our_noise, opacus_noise = (total / _TIMED_STEPS for total in seconds)
+
     fields = {"n": model.n, "threads": torch.get_num_threads()}
     case = f"{name}, batch {_TIMED_BATCH}"
     return [
         Record.of(
-            f"{case}: step without noise", ours - our_noise, "Opacus", theirs - their_noise, 1, **fields
+            f"{case}: step without noise",
+            our_step - our_noise,
+            "Opacus",
+            opacus_step - opacus_noise,
+            1,
+            **fields,
         ),
-        Record.of(f"{case}: noise", our_noise, "torch.normal, as in Opacus", their_noise, None, **fields),
-        Record.of(f"{case}: whole step", ours, "Opacus", theirs, None, **fields),
+        Record.of(f"{case}: noise", our_noise, "torch.normal, as in Opacus", opacus_noise, None, **fields),
+        Record.of(f"{case}: whole step", our_step, "Opacus", opacus_step, None, **fields),
     ]

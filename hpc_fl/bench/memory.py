@@ -43,12 +43,17 @@ def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         if not executor:
             plain_peak = median(run_worker(plain, width) for _ in range(times))
             continue
+
         results = [run_worker(measure, executor, width, where=count) for _ in range(times)]
-        above = median(run["peak"] for run in results) - plain_peak
-        one = results[0]
-        title = f"FedAvg, {executor} ({one['executor']})" if executor == "auto" else f"FedAvg, {executor}"
-        fields = {"n": one["n"], "ranks": count, "threads": one["threads"]}
-        yield [Record.at_most(title, above / (4 * one["n"]), TARGET, "buffers", **fields)]
+        extra_bytes = median(run["peak"] for run in results) - plain_peak
+        first_run = results[0]
+        if executor == "auto":
+            title = f"FedAvg, {executor} ({first_run['executor']})"
+        else:
+            title = f"FedAvg, {executor}"
+        fields = {"n": first_run["n"], "ranks": count, "threads": first_run["threads"]}
+        buffer_bytes = 4 * first_run["n"]  # fp32
+        yield [Record.at_most(title, extra_bytes / buffer_bytes, TARGET, "buffers", **fields)]
 
 
 def config_for(width: int, ranks: int, executor: str) -> dict[str, Any]:
@@ -95,7 +100,7 @@ def plain(width: int) -> int:
     from hpc_fl.models import mlp
 
     train = assemble.make_dataset(make_config(config_for(width, 1, "loop"))).train
-    x, y = (torch.from_numpy(a) for a in train.rows(np.arange(len(train))))
+    x, y = (torch.from_numpy(array) for array in train.rows(np.arange(len(train))))
     module = mlp((784,), 10, hidden=(width, width))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
     for rows in torch.split(torch.arange(100), 10):

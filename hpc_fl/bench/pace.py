@@ -70,11 +70,11 @@ def _virtual(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     settings = "parties=10", periods, f"stop.accuracy={float(opts['accuracy']) / 100}"
     for seed in track({f"one slow party, seed {seed}": seed for seed in runs.seeds}):
         buffered = runs.run(seed, *settings, BUFFER)
-        waiting = runs.run(seed, *settings)
+        synchronous = runs.run(seed, *settings)
         yield [
             Record.of(
                 f"virtual time to {opts['accuracy']}%, fedbuff, seed {seed}", buffered["seconds"][-1],
-                "synchronous", waiting["seconds"][-1], VIRTUAL_TIME_TARGET, unit="s",
+                "synchronous", synchronous["seconds"][-1], VIRTUAL_TIME_TARGET, unit="s",
                 **runs.facts([buffered]),
             )
         ]  # fmt: skip
@@ -85,38 +85,42 @@ def _real(_: BenchmarkOptions) -> Iterator[list[Record]]:
     for n, hidden in SIZES.items():
         for name, codec in CODECS.items():
             settings = f"model={{name: mlp, hidden: {hidden}}}", f"exchange.codec={codec}"
-            results = {slow: _fast_party_throughput(slow, settings) for slow in (True, False)}
-            kept = 100 * results[True] / results[False]
+            throughput = {slow: _fast_party_throughput(slow, settings) for slow in (True, False)}
+            percent_kept = 100 * throughput[True] / throughput[False]
             case = f"throughput of three parties with a slow fourth, {n} parameters, {name}"
-            yield [Record.at_least(case, kept, 100 * THROUGHPUT_TARGET, "%", ranks=4)]
+            yield [Record.at_least(case, percent_kept, 100 * THROUGHPUT_TARGET, "%", ranks=4)]
 
 
 def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time the arrival scheduler with a million parties, of which a thousand train concurrently."""
-    times = Durations((1.0,), 1, "exponential")
+    durations = Durations((1.0,), 1, "exponential")
     count = 20_000
-    pace = VirtualAsynchronous(range(MILLION), times, concurrency=1000, buffer=10, seed=0)
+    pace = VirtualAsynchronous(range(MILLION), durations, concurrency=1000, buffer=10, seed=0)
+
+    # With a buffer of 10, a round takes 10 arrivals.
     began = time.perf_counter()
     pace.arrivals(count // 10 - 1)
-    took = 1e6 * (time.perf_counter() - began) / count
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    microseconds = 1e6 * (time.perf_counter() - began) / count
+    peak_megabytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     yield [
-        Record.at_most("an arrival, of a million parties", took, ARRIVAL, "us"),
-        Record.at_most("memory of a million parties", peak, MEMORY, "MB"),
+        Record.at_most("an arrival, of a million parties", microseconds, ARRIVAL, "us"),
+        Record.at_most("memory of a million parties", peak_megabytes, MEMORY, "MB"),
     ]
 
 
 def _server(_: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time the accumulation of two updates of 10 million parameters."""
-    x, out, codec = torch.randn(10_000_000), torch.zeros(10_000_000), Identity()
+    x = torch.randn(10_000_000)
+    out = torch.zeros(10_000_000)
+    codec = Identity()
     received = [(rank, 1.0, codec.encode(x)) for rank in (0, 1)]
 
     def add() -> None:
         out.add_(x)
         out.add_(x)
 
-    ours = partial(timed, partial(add_up, codec, received, out))
-    accumulation, addition = interleave(ours, partial(timed, add), times=15)
+    time_accumulation = partial(timed, partial(add_up, codec, received, out))
+    accumulation, addition = interleave(time_accumulation, partial(timed, add), times=15)
     case = "a server accumulates two updates"
     yield [Record.of(case, accumulation, "two additions", addition, ADDITION, n=len(x))]
 
@@ -126,20 +130,22 @@ def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     if reason := netns.unavailable_reason(opts["rate"]):
         say(f"overlap: no virtual cluster here: {reason}")
         return
-    results = {}
+
+    seconds = {}
     with NetLab(2, opts["rate"]) as lab, TemporaryDirectory() as temporary:
         for overlap in (True, False):
             folder = Path(temporary) / str(overlap)
-            words = [
+            settings = [
                 *_LOCAL, "parties=2", "model={name: mlp, hidden: [133000]}", "rounds=16", "evaluate.every=16",
                 f"exchange.overlap={str(overlap).lower()}", "exchange.dense.algorithm=ring",
             ]  # fmt: skip
-            lab.run([*module_command(), "train", *words, "--run-dir", str(folder)], capture=True)
+            lab.run([*module_command(), "train", *settings, "--run-dir", str(folder)], capture=True)
             records = read_jsonl(folder / "metrics.jsonl")[3:-1]
-            results[overlap] = sum(record["round_seconds"] for record in records) / len(records)
+            seconds[overlap] = sum(record["round_seconds"] for record in records) / len(records)
+
     case = "a round with overlapped exchange"
-    plain = "no overlap"
-    yield [Record.of(case, results[True], plain, results[False], None, n=10_000_000, ranks=2, unit="s")]
+    baseline = "no overlap"
+    yield [Record.of(case, seconds[True], baseline, seconds[False], None, n=10_000_000, ranks=2, unit="s")]
 
 
 CASES: Final[dict[str, Callable[[BenchmarkOptions], Iterator[list[Record]]]]] = {
@@ -165,5 +171,5 @@ def _fast_party_throughput(slow: bool, more: Sequence[str]) -> float:
         command = [*module_command(), "train", "-n", "4", *settings, "--run-dir", str(folder)]
         run_command(command, HPC_FL_BENCH_SLOW=str(int(slow)))
         records: list[dict[str, Any]] = read_jsonl(folder / "metrics.jsonl")[20:]  # Skip the start-up.
-    done = sum(party != 0 for record in records for party in record["counted"])
-    return float(done / (records[-1]["elapsed"] - records[0]["elapsed"]))
+    updates = sum(party != 0 for record in records for party in record["counted"])
+    return float(updates / (records[-1]["elapsed"] - records[0]["elapsed"]))

@@ -49,19 +49,22 @@ _TIME_LIMIT: Final = 300.0
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Fit the cost model, then yield measured and predicted times, and finally the error statistics."""
     opts = BenchmarkOptions("predict", options)
-    places = _parse_points(opts["points"])
+    points = _parse_points(opts["points"])
     if reason := netns.unavailable_reason(_FITTED_RATE):
         raise ConfigError(reason)
     times = opts.number("times")
     errors = list[float]()
+
+    # Fit on small clusters, and then predict the others.
     machine = average_machines(
         [_fit(hosts) for hosts in track({f"fit on {hosts} hosts": hosts for hosts in _FITTED})]
     )
-    for hosts, rate in track({f"{hosts} hosts at {rate}": (hosts, rate) for hosts, rate in places}):
+    for hosts, rate in track({f"{hosts} hosts at {rate}": (hosts, rate) for hosts, rate in points}):
         records = list(_measure_and_predict(machine, hosts, rate, times))
         errors += (100 * abs(1 / record.ratio - 1) for record in records if record.ratio)
         yield records
-    fields = {"n": len(errors), "ranks": max(hosts for hosts, _ in places)}
+
+    fields = {"n": len(errors), "ranks": max(hosts for hosts, _ in points)}
     yield [
         Record.at_most("median error of the prediction", median(errors), _MEDIAN_TARGET, "%", **fields),
         Record.at_most(
@@ -72,13 +75,13 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def _parse_points(text: str) -> list[tuple[int, str]]:
     """Parse ``HOSTS:RATE,...`` into pairs, or raise :class:`ConfigError`."""
-    results = [word.partition(":") for word in text.split(",") if word]
-    if not results or any(not hosts.isdecimal() or int(hosts) < 2 for hosts, _, _ in results):
+    points = [word.partition(":") for word in text.split(",") if word]
+    if not points or any(not hosts.isdecimal() or int(hosts) < 2 for hosts, _, _ in points):
         raise ConfigError(f"points: got {text!r}, expected hosts and rates as in 4:20mbit,6:15mbit")
-    for _, _, rate in results:
+    for _, _, rate in points:
         if netns.bits_per_second(rate) is None:
             raise ConfigError(f"points: got rate {rate!r}, expected one that limits the links")
-    return [(int(hosts), rate) for hosts, _, rate in results]
+    return [(int(hosts), rate) for hosts, _, rate in points]
 
 
 def _fit(hosts: int) -> Machine:
@@ -92,8 +95,9 @@ def _measure_and_predict(machine: Machine, hosts: int, rate: str, times: int) ->
     series = [Series(n, (name,), times=times, warmup=2, statistic="least") for name, n in points]
     with NetLab(hosts, rate, **NETWORK) as lab:
         timings = run_worker(measure_all, *map(asdict, series), where=lab, timeout=_TIME_LIMIT)
+
     world = _world(machine, hosts, rate)
-    for timing in (Timing(**one) for one in timings):
+    for timing in (Timing(**timing_fields) for timing_fields in timings):
         codec = _POINTS[timing.name][0]
         predicted = handshake_seconds(world) + world.seconds(work_of(world, codec, timing.n))
         case = f"{timing.name}, {timing.n} elements at {rate}"
@@ -103,8 +107,8 @@ def _measure_and_predict(machine: Machine, hosts: int, rate: str, times: int) ->
 
 def _world(machine: Machine, hosts: int, rate: str) -> ClusterModel:
     """Return the fitted cost model with its bandwidth scaled to links of ``rate``."""
-    faster = (netns.bits_per_second(rate) or 0) / (netns.bits_per_second(_FITTED_RATE) or 1)
-    link = Link(machine.between.latency.value, machine.between.bandwidth.value * faster)
+    rate_ratio = (netns.bits_per_second(rate) or 0) / (netns.bits_per_second(_FITTED_RATE) or 1)
+    link = Link(machine.between.latency.value, machine.between.bandwidth.value * rate_ratio)
     kernels = {name: speed.kernel for name, speed in machine.kernels.items()}
     return ClusterModel(hosts, link, kernels, crowding=max(1.0, hosts / available_cores()))
 

@@ -50,37 +50,45 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     rng = random.Random(opts.number("seed", 0))
     with tempfile.TemporaryDirectory() as temporary:
         short, preempted, uninterrupted = (Path(temporary) / name for name in ("short", "disturbed", "calm"))
+
+        # A run of one round shows how long the start-up takes.
         began = time.time()
-        run_command(_command(ranks, short, 1))
+        run_command(_command(ranks, short, last=1))
         within = 2 * (read_jsonl(short / "metrics.jsonl")[0]["time"] - began)
-        lost = [
+
+        lost_rounds = [
             _preempted(_command(ranks, preempted, _ENDLESS), preempted, rng, within)
             for _ in track({f"preemption {number + 1}": None for number in range(times)})
         ]
         last = max(rounds(preempted / "checkpoints"), default=0) + 1
         fields = {"ranks": ranks, "threads": 1}
-        yield [Record.at_most(f"lost by one of {times} preemptions", max(lost), 1, "rounds", **fields)]
+        yield [Record.at_most(f"lost by one of {times} preemptions", max(lost_rounds), 1, "rounds", **fields)]
+
+        # Bring both runs to the same round, and compare their models byte for byte.
         for folder in (preempted, uninterrupted):
             run_command(_command(ranks, folder, last))
-        ours, theirs = (
+        model_bytes, expected_bytes = (
             np.fromfile(folder / "model.safetensors", np.uint8) for folder in (preempted, uninterrupted)
         )
-        same = 100.0 * float((ours == theirs).mean()) if ours.shape == theirs.shape else 0.0
+        if model_bytes.shape == expected_bytes.shape:
+            percent_equal = 100.0 * float((model_bytes == expected_bytes).mean())
+        else:
+            percent_equal = 0.0
         yield [
             Record.at_least(
                 f"bytes equal to an uninterrupted run's, round {last}",
-                same,
+                percent_equal,
                 100,
                 "%",
-                n=len(ours) // 4,
+                n=len(model_bytes) // 4,
                 **fields,
             )
         ]
 
 
 def _command(ranks: int, folder: Path, last: int) -> list[str]:
-    words = [*_SETTINGS, f"rounds={last}", "--run-dir", str(folder), "--resume"]
-    return mpirun_command(ranks, [*module_command(), "train", *words])
+    arguments = [*_SETTINGS, f"rounds={last}", "--run-dir", str(folder), "--resume"]
+    return mpirun_command(ranks, [*module_command(), "train", *arguments])
 
 
 def _preempted(command: Sequence[str], folder: Path, rng: random.Random, within: float) -> int:
@@ -94,14 +102,15 @@ def _preempted(command: Sequence[str], folder: Path, rng: random.Random, within:
                 job.send_signal(signal.SIGUSR1)  # mpirun forwards it to the ranks.
                 _wait(job, rng.uniform(0, _GRACE))
         finally:  # Leave no process behind, even after Ctrl-C.
-            ranks = children(job.pid) or ()
+            rank_pids = children(job.pid) or ()
             job.kill()
-            for rank in ranks:
+            for pid in rank_pids:
                 with suppress(ProcessLookupError):
-                    os.kill(int(rank), signal.SIGKILL)
+                    os.kill(int(pid), signal.SIGKILL)
+
     metrics = folder / "metrics.jsonl"
-    done = [record["round"] for record in read_jsonl(metrics)] if metrics.exists() else []
-    return max(done, default=0) - max(rounds(folder / "checkpoints"), default=0)
+    finished_rounds = [record["round"] for record in read_jsonl(metrics)] if metrics.exists() else []
+    return max(finished_rounds, default=0) - max(rounds(folder / "checkpoints"), default=0)
 
 
 def _wait(job: subprocess.Popen[bytes], seconds: float) -> None:

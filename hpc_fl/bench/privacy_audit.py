@@ -172,9 +172,11 @@ def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, flo
     Raises:
         HpcFlError: If the run reports no epsilon, or one for another neighbouring relation.
     """
-    config, present = case.config(), np.random.default_rng(seed).random(CANARIES) < 0.5
+    config = case.config()
+    present = np.random.default_rng(seed).random(CANARIES) < 0.5
     sampling = None if config.training.dp is None else config.training.dp.sampling
     replaced = sampling == "shuffle" or config.cohort.name == "uniform"
+
     # An absent canary is replaced by its opposite, or removed by giving it a zero gradient.
     x = np.diag(np.where(present, 1, -1 if replaced else 0)).astype(np.float32)
     y = np.full(CANARIES, _TARGET, np.float32)
@@ -192,6 +194,7 @@ def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, flo
         record = read_jsonl(Path(folder, "metrics.jsonl"))[-1]
     if record.get("epsilon_relation") != ("replace_one" if replaced else "add_or_remove"):
         raise HpcFlError(f"the audited run reports no epsilon for the audited relation: {record}")
+
     correct = int(present[weights.topk(_GUESSES).indices].sum())
     return lower_bound(correct, _GUESSES, CANARIES, DELTA), record["epsilon"]
 
@@ -222,8 +225,12 @@ def lower_bound(correct: int, guesses: int, canaries: int, delta: float) -> floa
         slope = np.max((tails[1:] - tails[0]) / shortfalls[1:], initial=0.0)
         return float(tails[0] + 2 * canaries * delta * slope)
 
+    # Bisect for the epsilon at which the p-value reaches the significance level.
     low, high = 0.0, 20.0
     while high - low > 1e-3:
         middle = (low + high) / 2
-        low, high = (middle, high) if p_value(middle) < SIGNIFICANCE else (low, middle)
+        if p_value(middle) < SIGNIFICANCE:
+            low = middle
+        else:
+            high = middle
     return low

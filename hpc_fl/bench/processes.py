@@ -35,8 +35,8 @@ def run_command(command: Sequence[str], timeout: float | None = None, **variable
     Raises :class:`HpcFlError` with the end of its standard error if it fails.
     """
     env = environment({**os.environ, **variables})
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
-    return _checked_stdout(done, " ".join(command))
+    process = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
+    return _checked_stdout(process, " ".join(command))
 
 
 def run_worker(
@@ -65,10 +65,11 @@ def run_worker(
     with tempfile.TemporaryDirectory() as cache:
         env = {"XDG_CACHE_HOME": cache, **(variables or {})}
         if isinstance(where, int):
-            printed = run_command(program if where == 1 else mpirun_command(where, program), timeout, **env)
+            command = program if where == 1 else mpirun_command(where, program)
+            printed = run_command(command, timeout, **env)
         else:
-            done = where.run(program, per_host=per_host, timeout=timeout, capture=True, env=env)
-            printed = _checked_stdout(done, f"{work.__module__} in the lab")
+            process = where.run(program, per_host=per_host, timeout=timeout, capture=True, env=env)
+            printed = _checked_stdout(process, f"{work.__module__} in the lab")
     return _answer(printed)
 
 
@@ -97,8 +98,8 @@ def run_on_host(
         env = {"XDG_CACHE_HOME": scratch, "TMPDIR": scratch, "CUDA_VISIBLE_DEVICES": ""}
         env["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # c10d prints a stack trace for each lost connection.
         program = _command(python, work, arguments)
-        done = lab.execute(host, program, timeout=timeout, capture=True, env=env)
-    return _answer(_checked_stdout(done, f"{work.__module__} in the lab"))
+        process = lab.execute(host, program, timeout=timeout, capture=True, env=env)
+    return _answer(_checked_stdout(process, f"{work.__module__} in the lab"))
 
 
 def _command(python: str, work: Callable[..., object], arguments: Sequence[object]) -> list[str]:
@@ -112,10 +113,10 @@ def _answer(printed: str) -> Any:
 
 def _checked_stdout(done: subprocess.CompletedProcess[str], what: str) -> str:
     # The ranks print an invalid configuration as one line, which mpirun follows with advice on crashes.
-    if done.returncode == EXIT_CONFIG and (
-        line := re.search("^ConfigError: (.*)", done.stderr, re.MULTILINE)
-    ):
-        raise ConfigError(line[1])
+    if done.returncode == EXIT_CONFIG:
+        config_error = re.search("^ConfigError: (.*)", done.stderr, re.MULTILINE)
+        if config_error:
+            raise ConfigError(config_error[1])
     if done.returncode:
         raise HpcFlError(f"{what} failed with {done.returncode}:\n{done.stderr[-2000:]}")
     return done.stdout
@@ -175,10 +176,10 @@ def peak_share() -> int:
 
     The sum over all ranks is therefore their joint footprint.
     """
-    now = resident()
-    shared = now["RssFile"] + now["RssShmem"]
-    divided = sum(_sizes("smaps_rollup", ("Pss_File", "Pss_Shmem")).values())
-    return now["VmHWM"] - shared + divided
+    memory = resident()
+    shared = memory["RssFile"] + memory["RssShmem"]
+    proportional_share = sum(_sizes("smaps_rollup", ("Pss_File", "Pss_Shmem")).values())
+    return memory["VmHWM"] - shared + proportional_share
 
 
 def memory_share_of(pid: str) -> int:
@@ -197,8 +198,8 @@ def available() -> int:
 def _sizes(file: str, names: tuple[str, ...]) -> dict[str, int]:
     """Parse the named entries of a /proc file, such as "VmRSS:  1234 kB", into bytes."""
     lines = (line.split() for line in (Path("/proc/self") / file).read_text().splitlines())
-    known = {words[0].rstrip(":"): words[1:] for words in lines if len(words) == 3}
-    return {name: 1024 * int(known[name][0]) for name in names}
+    entries = {words[0].rstrip(":"): words[1:] for words in lines if len(words) == 3}
+    return {name: 1024 * int(entries[name][0]) for name in names}
 
 
 if __name__ == "__main__":

@@ -43,19 +43,21 @@ def data(alpha: float = 1.0, beta: float = 1.0, devices: int = 30, seed: int = 0
     """
     rng = np.random.default_rng(seed)
     sizes = rng.lognormal(4, 2, devices).astype(np.int64) + 50
-    deviations = np.arange(1, FEATURES + 1) ** -0.6
+    feature_stds = np.arange(1, FEATURES + 1) ** -0.6
     x, y = [], []
-    models = rng.normal(0, alpha, devices)
+    model_means = rng.normal(0, alpha, devices)
     centres = rng.normal(0, beta, devices)
-    for size, model, centre in zip(sizes, models, centres, strict=True):
-        features = rng.normal(centre, 1, FEATURES) + rng.normal(0, 1, (size, FEATURES)) * deviations
-        weights = rng.normal(model, 1, (FEATURES, CLASSES))
-        bias = rng.normal(model, 1, CLASSES)
+    for size, model_mean, centre in zip(sizes, model_means, centres, strict=True):
+        features = rng.normal(centre, 1, FEATURES) + rng.normal(0, 1, (size, FEATURES)) * feature_stds
+        weights = rng.normal(model_mean, 1, (FEATURES, CLASSES))
+        bias = rng.normal(model_mean, 1, CLASSES)
         x.append(features.astype(np.float32))
         y.append((features @ weights + bias).argmax(1))
-    everything = np.concatenate(x), np.concatenate(y)
+
+    # The training data is the test data too, so that the evaluation gives the training loss.
+    samples = np.concatenate(x), np.concatenate(y)
     groups = np.repeat(np.arange(devices), sizes)
-    return from_arrays("Synthetic", *everything, *everything, groups=groups, classes=CLASSES)
+    return from_arrays("Synthetic", *samples, *samples, groups=groups, classes=CLASSES)
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
@@ -63,25 +65,26 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("prox", options)
     runs = Runs(DIGITS, opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
     prox = f"strategy={{name: fedprox, mu: {opts['mu']}}}"
-    ten = "cohort={name: uniform, size: 10}"
+    cohort_of_ten = "cohort={name: uniform, size: 10}"
     # With 9 stragglers of 10, FedAvg drops them and FedProx uses their partial work.
     cases = {
-        "all in time": ((ten,), (ten, prox)),
-        "90% late": (("cohort={name: uniform, size: 1}",), (ten, prox, "training.stragglers=0.9")),
+        "all in time": ((cohort_of_ten,), (cohort_of_ten, prox)),
+        "90% late": (("cohort={name: uniform, size: 1}",), (cohort_of_ten, prox, "training.stragglers=0.9")),
     }
     for seed, case in track({f"{case}, seed {seed}": (seed, case) for seed in runs.seeds for case in cases}):
         fedavg, fedprox = (runs.run(seed, *SETTINGS, *settings) for settings in cases[case])
         fields = runs.facts([fedprox])
         if case == "all in time":
-            pair = fmean(fedprox["losses"][-LAST:]), "fedavg", fmean(fedavg["losses"][-LAST:])
-            yield [Record.of(f"loss of the last rounds, seed {seed}", *pair, LOSS_TARGET, unit="", **fields)]
+            title = f"loss of the last rounds, seed {seed}"
+            loss = fmean(fedprox["losses"][-LAST:])
+            fedavg_loss = fmean(fedavg["losses"][-LAST:])
+            yield [Record.of(title, loss, "fedavg", fedavg_loss, LOSS_TARGET, unit="", **fields)]
         else:
-            pair = _spread(fedprox), "fedavg, stragglers dropped", _spread(fedavg)
-            yield [
-                Record.of(
-                    f"spread of the loss, 90% late, seed {seed}", *pair, SPREAD_TARGET, unit="", **fields
-                )
-            ]
+            title = f"spread of the loss, 90% late, seed {seed}"
+            baseline = "fedavg, stragglers dropped"
+            spread = _spread(fedprox)
+            fedavg_spread = _spread(fedavg)
+            yield [Record.of(title, spread, baseline, fedavg_spread, SPREAD_TARGET, unit="", **fields)]
 
 
 def _spread(results: Mapping[str, Any]) -> float:

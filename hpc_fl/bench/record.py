@@ -132,11 +132,12 @@ def interleave(*subjects: Callable[[], float], times: int, warmup: int = 1, bloc
     for _ in range(warmup):
         for subject in subjects:
             subject()
+
     seconds: list[list[float]] = [[] for _ in subjects]
-    for done in range(0, times, block):
-        for subject, results in zip(subjects, seconds, strict=True):
-            results += [subject() for _ in range(min(block, times - done))]
-    return [median(results) for results in seconds]
+    for calls_done in range(0, times, block):
+        for subject, durations in zip(subjects, seconds, strict=True):
+            durations += [subject() for _ in range(min(block, times - calls_done))]
+    return [median(durations) for durations in seconds]
 
 
 def timed(work: Callable[[], object]) -> float:
@@ -206,14 +207,19 @@ def caption(first: dict[str, Any]) -> str:
 
 def print_records(records: Sequence[Record]) -> None:
     """Print one line per record, in the columns of :data:`TITLES`. Names come last, as their width varies."""
-    for r in records:
-        target = "" if r.bar is None else f"{_SIGN[r.better]} {r.bar:.4g}"
-        base = "" if r.yardstick_seconds is None else format_value(r.yardstick_seconds, r.unit)
-        ratio = "" if r.ratio is None else f"{r.ratio:.3f}"
-        moved = "" if r.bandwidth is None else f"; {r.bandwidth * 1e-9:.1f} GB/s ({r.share:.0%})"
+    for record in records:
+        target = "" if record.bar is None else f"{_SIGN[record.better]} {record.bar:.4g}"
+        baseline = ""
+        if record.yardstick_seconds is not None:
+            baseline = format_value(record.yardstick_seconds, record.unit)
+        ratio = "" if record.ratio is None else f"{record.ratio:.3f}"
+        throughput = ""
+        if record.bandwidth is not None:
+            throughput = f"; {record.bandwidth * 1e-9:.1f} GB/s ({record.share:.0%})"
+        measured = format_value(record.seconds, record.unit)
         print(
-            f"{r.ranks:6}{r.threads:5}{format_value(r.seconds, r.unit):>14}{base:>14}{ratio:>7}{target:>10} "
-            f"{_VERDICT[r.holds]:6}  {r.case} | {r.yardstick}{moved}",
+            f"{record.ranks:6}{record.threads:5}{measured:>14}{baseline:>14}{ratio:>7}{target:>10} "
+            f"{_VERDICT[record.holds]:6}  {record.case} | {record.yardstick}{throughput}",
             flush=True,
         )
 
@@ -224,4 +230,6 @@ def format_value(value: float, unit: str) -> str:
         return f"{value:.4g} {unit}"
     if value >= 1:
         return f"{value:.2f} s"
-    return f"{value * 1e3:.2f} ms" if value >= 1e-4 else f"{value * 1e6:.2f} us"
+    if value >= 1e-4:
+        return f"{value * 1e3:.2f} ms"
+    return f"{value * 1e6:.2f} us"

@@ -30,10 +30,11 @@ RULES: Final[Mapping[str, str]] = {
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the accuracy of every aggregation rule, for each attack and each Dirichlet alpha."""
     opts = BenchmarkOptions("robust", options)
-    runs = Runs(DIGITS, opts.number("rounds"), 1, opts.numbers("seeds", 0))
+    runs = Runs(DIGITS, opts.number("rounds"), ranks=1, seeds=opts.numbers("seeds", 0))
     rules = opts.names("rule", RULES) or tuple(RULES)
     attacks = opts.names("lie", dict.fromkeys(ATTACKS))
     alphas = [float(alpha) for alpha in opts["alpha"].split(",")]
+
     clean = {alpha: _trained(runs, alpha, "mean") for alpha in alphas}
     cases = {
         f"{attack}, Dirichlet({alpha:g})": (alpha, attack)
@@ -59,13 +60,13 @@ def _trained(runs: Runs, alpha: float, rule: str, attack: str | None = None) -> 
 def _records(runs: Runs, alpha: float, attack: str, rules: Sequence[str], clean: RunResults) -> list[Record]:
     """Compare every rule under one attack with the attack-free runs. Only the best rule has a target."""
     results = {rule: _trained(runs, alpha, rule, attack) for rule in rules}
-    best = max(results, key=lambda rule: fmean(one["accuracy"] for one in results[rule]))
+    best = max(results, key=lambda rule: fmean(result["accuracy"] for result in results[rule]))
     return [
         runs.compared(
             f"{attack}, Dirichlet({alpha:g}): {rule}",
-            some,
+            rule_results,
             ("no attack", clean),
             _MARGIN if rule == best else None,
         )
-        for rule, some in results.items()
+        for rule, rule_results in results.items()
     ]

@@ -103,9 +103,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         arguments = name, rounds, opts["executor"]
         records = _run_concurrently(1, arguments, count)
         if SHAPES[name].jobs > 1:
-            records += _compare_with_single_run(
-                records.pop(), _run_concurrently(SHAPES[name].jobs, arguments, count)
-            )
+            alone = records.pop()
+            together = _run_concurrently(SHAPES[name].jobs, arguments, count)
+            records += _compare_with_single_run(alone, together)
         yield records
 
 
@@ -118,14 +118,16 @@ def _run_concurrently(jobs: int, arguments: tuple[str, int, str], count: int) ->
 
 def _compare_with_single_run(alone: Record, together: list[Record]) -> list[Record]:
     """Compare the slowest concurrent run with the single run, for hpc_fl and for the plain loop."""
-    more = {"n": alone.n, "ranks": alone.ranks, "threads": alone.threads}
-    ours = max(record.seconds for record in together)
-    plain = max(record.yardstick_seconds or 0.0 for record in together)
+    fields = {"n": alone.n, "ranks": alone.ranks, "threads": alone.threads}
+    slowest = max(record.seconds for record in together)
+    plain_slowest = max(record.yardstick_seconds or 0.0 for record in together)
     jobs = len(together)
-    loop = alone.yardstick_seconds or 0.0
+    plain_alone = alone.yardstick_seconds or 0.0
     return [
-        Record.of(f"{jobs} runs at once", ours, "one alone", alone.seconds, alone.bar, **more),
-        Record.of(f"{jobs} plain torch loops at once", plain, "one alone", loop, None, **more),
+        Record.of(f"{jobs} runs at once", slowest, "one alone", alone.seconds, alone.bar, **fields),
+        Record.of(
+            f"{jobs} plain torch loops at once", plain_slowest, "one alone", plain_alone, None, **fields
+        ),
     ]
 
 
@@ -181,7 +183,9 @@ class _RoundComparison:
         self._shape = shape
         self._transport = transport
         self._session = Session(config, transport, run_dir=folder)
-        self._federation, store = self._session.federation, self._session.parties.store
+        self._federation = self._session.federation
+
+        store = self._session.parties.store
         self._plain = PlainLoop(
             copy.deepcopy(self._federation.model.module),
             {party: store[party] for party in store.party_ids},
@@ -197,8 +201,10 @@ class _RoundComparison:
     def tune_baseline_threads(self, share: int, times: int) -> None:
         """Find the plain loop's fastest thread count, up to ``share``. Every rank must call this."""
         seconds = np.full(share, np.inf)
-        for self._plain_threads in sorted({share, *(1 << i for i in range(share.bit_length()))}):
-            self.theirs()
+        powers_of_two = (1 << exponent for exponent in range(share.bit_length()))
+        for threads in sorted({share, *powers_of_two}):
+            self._plain_threads = threads
+            self.theirs()  # warm-up
             seconds[self._plain_threads - 1] = median(self.theirs() for _ in range(times))
         self._transport.allreduce(seconds, "max")
         self._plain_threads = int(seconds.argmin()) + 1
@@ -226,21 +232,22 @@ class _RoundComparison:
         """Build the record from the slowest rank's times. Every rank must call this."""
         slowest = np.array([*seconds, self._session.context.ledger.total / self._federation.round])
         self._transport.allreduce(slowest, "max")
-        ours, theirs, sent = map(float, slowest)
+        round_seconds, plain_seconds, sent = map(float, slowest)
+
         title = f"{name} ({self._session.context.executor_choice.name})"
         n = self._federation.model.n
         baseline = f"{self._shape.baseline}, {self._plain_threads} thr."
         fields = {"n": n, "ranks": self._transport.size, "threads": self._threads, "bytes": int(sent)}
-        return Record.of(title, ours, baseline, theirs, self._shape.target, **fields)
+        return Record.of(title, round_seconds, baseline, plain_seconds, self._shape.target, **fields)
 
 
 def measure(name: str, rounds: int, executor: str) -> dict[str, Any]:
     """Time a shape against the plain loop, and return the record as a dict. Every rank must call this."""
     shape = SHAPES[name]
-    few = max(1, rounds // 10)
+    tuning_rounds = max(1, rounds // 10)
     with worker() as (transport, folder):
         comparison = _RoundComparison(shape, transport, executor, folder / "run")
-        comparison.tune_baseline_threads(torch.get_num_threads(), few)
+        comparison.tune_baseline_threads(torch.get_num_threads(), tuning_rounds)
         subjects = comparison.ours, comparison.theirs
-        seconds = interleave(*subjects, times=rounds, warmup=max(3, few), block=shape.block)
+        seconds = interleave(*subjects, times=rounds, warmup=max(3, tuning_rounds), block=shape.block)
         return asdict(comparison.record(name, seconds))

@@ -111,14 +111,13 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def _accuracy(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare the accuracy of sparse secure aggregation on the digits with that of plain top-k."""
-    runs = Runs(DIGITS, opts.number("rounds"), 4, opts.numbers("seeds", 0))
+    runs = Runs(DIGITS, opts.number("rounds"), ranks=4, seeds=opts.numbers("seeds", 0))
     training = "{executor: vmap, epochs: 2, batch_size: 16, optimizer: {lr: 0.1}}"
     common = ("model.dropout=0", f"training={training}", "checkpoint.every=null", "max_failed_rounds=null")
     results = {name: runs.each(*common, *settings) for name, settings in LEARNING.items()}
-    for name, some in results.items():
-        yield [
-            runs.compared(f"digits, {name}", some, (_TOPK, results[_TOPK]), 0.5 if "norms" in name else None)
-        ]
+    for name, case_results in results.items():
+        margin = 0.5 if "norms" in name else None
+        yield [runs.compared(f"digits, {name}", case_results, (_TOPK, results[_TOPK]), margin)]
 
 
 def _encryption(opts: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -128,18 +127,18 @@ def _encryption(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     fields = {"n": _DIGITS_N, "ranks": 4}
     masks = results[_SECURE]
     for name in ENCRYPTED:
-        one = results[name]
+        timing = results[name]
         yield [
-            Record.of(name, one.seconds, _SECURE, masks.seconds, None, bytes=one.bytes, **fields),
-            Record.of(f"{name}: bytes", one.bytes, _SECURE, masks.bytes, None, unit="B", **fields),
+            Record.of(name, timing.seconds, _SECURE, masks.seconds, None, bytes=timing.bytes, **fields),
+            Record.of(f"{name}: bytes", timing.bytes, _SECURE, masks.bytes, None, unit="B", **fields),
         ]
 
 
 def _ids(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time a private set intersection between two ranks."""
     n = opts.numbers("ids", 10)[0]
-    (results,) = timings_of(Series(n, (_IDS,), times=1, warmup=0, cases=__name__), 2)
-    yield [Record.at_most(_IDS, results.seconds, _IDS_SECONDS, "s", n=n, ranks=2)]
+    (timing,) = timings_of(Series(n, (_IDS,), times=1, warmup=0, cases=__name__), 2)
+    yield [Record.at_most(_IDS, timing.seconds, _IDS_SECONDS, "s", n=n, ranks=2)]
 
 
 def _times(opts: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -155,12 +154,15 @@ def _times(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     )
     with NetLab(hosts, opts["rate"]) as lab:
         results = {timing.name: timing for timing in timings_of(series, lab)}
+
     fields = {"n": n, "ranks": hosts}
+    dense = results[_DENSE]
     yield [
         Record.of(
-            name, one.seconds, _DENSE, results[_DENSE].seconds, _TARGETS.get(name), bytes=one.bytes, **fields
+            name, timing.seconds, _DENSE, dense.seconds, _TARGETS.get(name), bytes=timing.bytes, **fields
         )
-        for name, one in results.items()
+        for name, timing in results.items()
     ]
-    sent = results[_SPARSE].bytes, results[_TOPK].bytes
-    yield [Record.of(f"{_SPARSE}: bytes", sent[0], _TOPK, sent[1], 1.0, unit="B", **fields)]
+    sparse_bytes = results[_SPARSE].bytes
+    topk_bytes = results[_TOPK].bytes
+    yield [Record.of(f"{_SPARSE}: bytes", sparse_bytes, _TOPK, topk_bytes, 1.0, unit="B", **fields)]

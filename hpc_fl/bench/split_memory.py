@@ -59,11 +59,14 @@ def _compare(
         with TemporaryDirectory() as folder:
             measured = run_worker(measure, settings, folder, where=ranks)
         planned = run_worker(predict, settings)
+
         error = max(abs(plan / peak - 1) for plan, peak in zip(planned, measured, strict=True))
         case = f"error of hpc-fl plan, {title}: {max(planned) / 1e6:.0f} MB planned"
         fields = {"unit": "%", "n": n, "ranks": ranks}
-        errors.append(Record.of(case, 100 * error, "allowed", PLAN_TARGET, target and 1.0, **fields))
+        error_target = target and 1.0  # The plan's error has a target only if the peak has one.
+        errors.append(Record.of(case, 100 * error, "allowed", PLAN_TARGET, error_target, **fields))
         peaks.append(max(measured) / 1e6)
+
     fields = {"unit": "MB", "n": n, "ranks": errors[0].ranks}
     return [
         Record.of(f"largest peak of {titles[0]}", peaks[0], titles[1], peaks[1], target, **fields),

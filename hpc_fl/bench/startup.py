@@ -43,8 +43,8 @@ def _help(times: int) -> Record:
 def _first_round(ranks: int, times: int) -> Record:
     bare = mpirun_command(ranks, [sys.executable, "-c", _IMPORTS])
     subjects = partial(_until_first_round, ranks), partial(timed, partial(run_command, bare))
-    ours, theirs = interleave(*subjects, times=times)
-    return Record.of("until first round", ours, "bare imports", theirs, TARGET, ranks=ranks)
+    seconds, import_seconds = interleave(*subjects, times=times)
+    return Record.of("until first round", seconds, "bare imports", import_seconds, TARGET, ranks=ranks)
 
 
 def _until_first_round(ranks: int) -> float:

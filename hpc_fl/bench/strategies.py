@@ -46,11 +46,14 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     for skew, name in track({f"{name}, Dirichlet({skew})": (skew, name) for skew in skews for name in names}):
         settings = (*TRAINING, goal, f"partition.alpha={skew}", f"strategy={STRATEGIES[name]}")
         results[skew][name] = runs.each(*settings)
-        needed, plain = (mean(len(one["accuracies"]) for one in results[skew][n]) for n in (name, "fedavg"))
-        target = TARGET if name in CORRECTED and float(skew) <= min(map(float, skews)) else None
+
+        rounds = mean(len(result["accuracies"]) for result in results[skew][name])
+        fedavg_rounds = mean(len(result["accuracies"]) for result in results[skew]["fedavg"])
+        has_target = name in CORRECTED and float(skew) <= min(map(float, skews))
+        target = TARGET if has_target else None
         fields = runs.facts(results[skew][name])
         title = f"{name}, Dirichlet({skew}), {opts['accuracy']}%"
-        yield [Record.of(title, needed, "fedavg", plain, target, unit="rounds", **fields)]
+        yield [Record.of(title, rounds, "fedavg", fedavg_rounds, target, unit="rounds", **fields)]
         if opts["figure"]:
             draw(results, Path(opts["figure"]))
 
@@ -60,12 +63,12 @@ def draw(results: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path:
     from hpc_fl.engine.report.canvas import STACK, grid, plotting, save_figure
 
     with plotting():
-        figure, places = grid(1, len(results), height=4.0)
-        for axis, (skew, by_name) in zip(places[0], results.items(), strict=True):
-            needed = [mean(len(run["accuracies"]) for run in runs) for runs in by_name.values()]
-            axis.barh(list(by_name), needed, color=STACK[0])
-            for place, rounds in enumerate(needed):
-                axis.annotate(f" {rounds:g}", (rounds, place), va="center")
+        figure, axes = grid(1, len(results), height=4.0)
+        for axis, (skew, by_name) in zip(axes[0], results.items(), strict=True):
+            mean_rounds = [mean(len(run["accuracies"]) for run in runs) for runs in by_name.values()]
+            axis.barh(list(by_name), mean_rounds, color=STACK[0])
+            for row, rounds in enumerate(mean_rounds):
+                axis.annotate(f" {rounds:g}", (rounds, row), va="center")
             axis.invert_yaxis()
             axis.set(xlabel="rounds", title=f"Dirichlet({skew})")
             axis.margins(x=0.12)

@@ -79,19 +79,20 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 
 def _compare(shape: str, suffix: str, percent: int) -> list[Record]:
-    make, full, unit = SHAPES[shape]
-    small = max(40, full * percent // 100 // GROWTH)
+    make_table, full_size, unit = SHAPES[shape]
+    small = max(40, full_size * percent // 100 // GROWTH)
     with TemporaryDirectory() as folder:
-        first, *paths = (
-            str(write_table(Path(folder, f"{number}.{suffix}"), make(size)))
+        warm_up, *paths = (
+            str(write_table(Path(folder, f"{number}.{suffix}"), make_table(size)))
             for number, size in enumerate((40, small, GROWTH * small))
         )
-        (before, held), (seconds, peak) = (run_worker(measure, first, path) for path in paths)
+        (small_seconds, small_peak), (seconds, peak) = (run_worker(measure, warm_up, path) for path in paths)
+
     case = f"{suffix}, {GROWTH * small:,} {unit}"
     baseline = f"{small:,}"
     return [
-        Record.of(f"time, {case}", seconds, baseline, before, TARGET),
-        Record.of(f"memory, {case}", peak, baseline, held, TARGET, unit="MB"),
+        Record.of(f"time, {case}", seconds, baseline, small_seconds, TARGET),
+        Record.of(f"memory, {case}", peak, baseline, small_peak, TARGET, unit="MB"),
     ]
 
 

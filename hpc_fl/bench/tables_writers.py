@@ -62,6 +62,7 @@ def write_workbook(path: Path, sheets: Mapping[str, str]) -> Path:
     }
     for file, rows in zip(files, sheets.values(), strict=True):
         parts[f"xl/{file}"] = f'<worksheet xmlns="{_MAIN}"><sheetData>{rows}</sheetData></worksheet>'
+
     with ZipFile(path, "w", ZIP_DEFLATED, compresslevel=1) as archive:
         for name, text in parts.items():
             archive.writestr(name, text)
