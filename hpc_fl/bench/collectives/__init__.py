@@ -35,27 +35,31 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each series, on the virtual cluster and in shared memory."""
     if "subjects" in options:  # Earlier releases listed this option of bench step here, and ignored it.
         say("subjects: has no effect here. Choose what is measured with schemes= and peers=.")
-    opts = BenchmarkOptions("collectives", {key: one for key, one in options.items() if key != "subjects"})
+    given = {key: value for key, value in options.items() if key != "subjects"}
+    opts = BenchmarkOptions("collectives", given)
+
     # All options are read before anything is measured.
     hosts = opts.number("hosts", 2)
-    in_lab = _lab_series(opts)
-    locally = _local_series(opts)
+    lab_series = _lab_series(opts)
+    local_series = _local_series(opts)
     if opts["where"] == "processor":
         n = opts.number("n", 8) if opts["n"] else processor_time.N
         rank_counts = opts.numbers("p", 2) if "p" in opts.given else processor_time.RANKS
         repeats = {"times": opts.number("times"), "warmup": opts.number("warmup")}
         yield from ([record] for record in processor_time.compare_codecs(n, rank_counts, **repeats))
         return
+
     records: list[Record] = []
     for place in _places(opts):
         if place.name == "lab":
-            results = _measure_in_lab(in_lab, hosts, opts["rate"])
+            results = _measure_in_lab(lab_series, hosts, opts["rate"])
         else:
-            results = (timings_of(series, ranks) for ranks, series in track(locally))
+            results = (timings_of(series, ranks) for ranks, series in track(local_series))
         for timings in results:
-            some = records_of(place, timings, PEERS if opts["peers"] != "0" else ())
-            yield some
-            records += some
+            peers = PEERS if opts["peers"] != "0" else ()
+            series_records = records_of(place, timings, peers)
+            yield series_records
+            records += series_records
     if opts["plot"]:
         draw(records, Path(opts["plot"]))
 
@@ -73,17 +77,19 @@ def _places(opts: BenchmarkOptions) -> list[Place]:
             raise ConfigError(reason)
         print(f"no virtual cluster, in shared memory only: {reason}", file=sys.stderr)
         return [local]
-    return [Place("lab", netns.bits_per_second(opts["rate"])), *([local] if where == "both" else [])]
+    lab = Place("lab", netns.bits_per_second(opts["rate"]))
+    return [lab, local] if where == "both" else [lab]
 
 
 def _series(opts: BenchmarkOptions, n: int, **more: Any) -> Series:
     """Build a series of ``n`` elements from the options, with ``more`` overriding its fields."""
     peers = [peer for peer in PEERS if opts["peers"] != "0" and installed(peer)]
     schemes = more.get("schemes", opts.names("schemes", CASES))
-    peers += [POWERSGD] if peers and _LOW_RANK in schemes else []
-    asked: dict[str, Any] = {"schemes": schemes, "peers": peers, "floors": n > SMALL}
-    asked |= {"times": opts.number("times"), "warmup": opts.number("warmup")}
-    return Series(n, **(asked | more))
+    if peers and _LOW_RANK in schemes:
+        peers.append(POWERSGD)
+    fields: dict[str, Any] = {"schemes": schemes, "peers": peers, "floors": n > SMALL}
+    fields |= {"times": opts.number("times"), "warmup": opts.number("warmup")}
+    return Series(n, **(fields | more))
 
 
 def _small(opts: BenchmarkOptions) -> Series:
@@ -95,9 +101,8 @@ def _small(opts: BenchmarkOptions) -> Series:
 def _lab_series(opts: BenchmarkOptions) -> dict[str, Series]:
     sizes = opts.numbers("n", 8) or (_LAB_N,)
     runs = opts.number("runs", 0)
-    series_by_name = {f"lab: {n} elements": _series(opts, n, wire=True) for n in sizes} | {
-        "lab: 4 KB": _small(opts)
-    }
+    series_by_name = {f"lab: {n} elements": _series(opts, n, wire=True) for n in sizes}
+    series_by_name["lab: 4 KB"] = _small(opts)
     if runs and _LOW_RANK in opts.names("schemes", CASES):
         stress = _series(opts, sizes[0], schemes=(), peers=(), endure={_LOW_RANK: runs})
         series_by_name[f"lab: {runs} runs of {_LOW_RANK}"] = stress
@@ -120,9 +125,10 @@ def _measure_in_lab(series_by_name: dict[str, Series], hosts: int, rate: str) ->
 
 def _local_series(opts: BenchmarkOptions) -> dict[str, tuple[int, Series]]:
     """Return the shared-memory jobs by title, each as (ranks, series)."""
-    n = opts.numbers("n", 8)
+    sizes = opts.numbers("n", 8)
     ranks = opts.number("ranks", 2)
-    few = _series(opts, min([MEDIUM, *n]))
-    jobs = [(ranks, _series(opts, size)) for size in n or (_LOCAL_N,)]
-    jobs += [(ranks, _small(opts)), *((count, few) for count in opts.numbers("p", 2))]
+    medium_series = _series(opts, min([MEDIUM, *sizes]))
+    jobs = [(ranks, _series(opts, size)) for size in sizes or (_LOCAL_N,)]
+    jobs.append((ranks, _small(opts)))
+    jobs += [(count, medium_series) for count in opts.numbers("p", 2)]
     return {f"local: {series.n} elements, {count} ranks": (count, series) for count, series in jobs}

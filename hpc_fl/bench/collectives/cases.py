@@ -85,9 +85,12 @@ def transformer_shapes(n: int) -> tuple[tuple[int, ...], ...]:
     width = 512 if n >= 10_000_000 else 64
     attention = (3 * width, width), (3 * width,), (width, width), (width,)
     feed_forward = (4 * width, width), (4 * width,), (width, 4 * width), (width,)
-    block: tuple[tuple[int, ...], ...] = ((width,),) * 2 + attention + ((width,),) * 2 + feed_forward
-    depth = int(0.9 * n) // sum(map(prod, block))
-    rows, rest = divmod(n - depth * sum(map(prod, block)), width)
+    layer_norm = (width,), (width,)
+    block: tuple[tuple[int, ...], ...] = layer_norm + attention + layer_norm + feed_forward
+
+    block_size: int = sum(map(prod, block))
+    depth = int(0.9 * n) // block_size
+    rows, rest = divmod(n - depth * block_size, width)
     return tuple(shape for shape in ((rows, width), *(block * depth), (rest,)) if prod(shape))
 
 
@@ -96,10 +99,10 @@ def reducing(make: Callable[[Transport, Ledger, int], Any]) -> Open:
 
     @contextmanager
     def opened(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
-        made = make(transport, ledger, n)
-        yield made.allreduce
-        if hasattr(made, "close"):
-            made.close()
+        reducer = make(transport, ledger, n)
+        yield reducer.allreduce
+        if hasattr(reducer, "close"):
+            reducer.close()
 
     return opened
 
@@ -184,13 +187,13 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
 
     comm = mpi.COMM_WORLD.Dup()
     peer = transport.rank ^ 1
-    known: dict[int, tuple[object, object]] = {}
+    views: dict[int, tuple[object, object]] = {}
 
     def swap(buffer: Tensor) -> None:
         # Cache the NumPy views, so that creating them is not counted against MPI.
-        pair = known.get(buffer.data_ptr())
+        pair = views.get(buffer.data_ptr())
         if pair is None:
-            pair = known[buffer.data_ptr()] = buffer.numpy(), buffer.clone().numpy()
+            pair = views[buffer.data_ptr()] = buffer.numpy(), buffer.clone().numpy()
         comm.Sendrecv(pair[0], peer, recvbuf=pair[1], source=peer)
 
     yield swap

@@ -22,6 +22,7 @@ def print_table(records: Sequence[Record]) -> None:
     console = terminal(highlight=False)
     if not console.is_terminal:
         console = terminal(highlight=False, width=140)
+
     table = plain_table(*_TITLES, *(f"x {peer}" for peer in PEERS))
     for title in dict.fromkeys(record.case for record in records if ": " not in record.case):
         table.add_row(*_cells([record for record in records if record.case == title]))
@@ -31,6 +32,7 @@ def print_table(records: Sequence[Record]) -> None:
         console.print(
             "Horovod is not installed (bash scripts/install_horovod.sh): targets against it are skipped."
         )
+
     print(f"\n{TITLES}")
     print_records([record for record in records if record.bar is not None])
     print()
@@ -38,17 +40,23 @@ def print_table(records: Sequence[Record]) -> None:
 
 def _cells(records: Sequence[Record]) -> list[str]:
     """Return the table row of one scheme, size and rank count, from its records against each baseline."""
-    one = records[0]
+    first = records[0]
     ratios = {record.yardstick: record.ratio for record in records}
-    pays = "" if one.break_even is None else "any speed" if one.break_even >= ANY else f"{one.break_even:.3g}"
+    if first.break_even is None:
+        break_even = ""
+    elif first.break_even >= ANY:
+        break_even = "any speed"
+    else:
+        break_even = f"{first.break_even:.3g}"
+
     return [
-        one.case,
-        format_value(one.seconds, one.unit),
+        first.case,
+        format_value(first.seconds, first.unit),
         f"{ratio:.2f}" if (ratio := ratios.get(FLOOR)) else "",
-        f"{one.bytes / 1e6:.3f}",
-        "" if one.wire is None else f"{one.wire / 1e6:.3f}",
-        "" if one.share is None else f"{one.share:.0%}",
-        pays,
+        f"{first.bytes / 1e6:.3f}",
+        "" if first.wire is None else f"{first.wire / 1e6:.3f}",
+        "" if first.share is None else f"{first.share:.0%}",
+        break_even,
         *(f"{1 / ratio:.2f}" if (ratio := ratios.get(peer)) else "" for peer in PEERS),
     ]
 
@@ -65,12 +73,13 @@ def draw(records: Sequence[Record], path: Path) -> None:
     panels: dict[str, list[Record]] = {}
     for record in timed:
         panels.setdefault(record.case.partition(", ")[2], []).append(record)
+
     with plotting():
         rows = len(panels) // 2 + 1
-        figure, places = grid(rows, 2, 4.2 * rows, width=16.0)
-        axes = [axis for row in places for axis in row]
-        for axis, (title, some) in zip(axes, panels.items(), strict=False):
-            _draw_seconds(axis, title, some)
+        figure, axes_by_row = grid(rows, 2, 4.2 * rows, width=16.0)
+        axes = [axis for row in axes_by_row for axis in row]
+        for axis, (title, panel_records) in zip(axes, panels.items(), strict=False):
+            _draw_seconds(axis, title, panel_records)
         _draw_bytes(axes[len(panels)], timed)
         for axis in axes[len(panels) + 1 :]:
             axis.remove()
@@ -94,6 +103,7 @@ def _draw_seconds(axis: Any, title: str, records: Sequence[Record]) -> None:
     axis.xaxis.set_major_formatter(EngFormatter("s"))
     axis.xaxis.set_minor_formatter(NullFormatter())
     axis.invert_yaxis()
+
     baselines = {record.yardstick: record.yardstick_seconds for record in records if record.yardstick_seconds}
     for (peer, seconds), colour in zip(baselines.items(), STACK[1:], strict=False):
         axis.axvline(seconds, color=colour, label=peer)
@@ -109,13 +119,19 @@ def _draw_bytes(axis: Any, records: Sequence[Record]) -> None:
     for record in records:
         ranks.setdefault(record.n, set()).add(record.ranks)
     n = max(ranks, key=lambda one: len(ranks[one]), default=0)
+
     # A reduction through shared memory sends only headers.
-    sent = {(_name(r), r.ranks): r.bytes / n for r in records if r.n == n and r.bytes > _HEADERS}
-    names = [name for name in CASES if any(name == one for one, _ in sent)]
+    sent = {
+        (_name(record), record.ranks): record.bytes / n
+        for record in records
+        if record.n == n and record.bytes > _HEADERS
+    }
+    names = [name for name in CASES if any(name == scheme for scheme, _ in sent)]
     for name, colour, mark in zip(names, cycle(STACK), cycle(_MARKS), strict=False):
-        points = sorted((count, value) for (one, count), value in sent.items() if one == name)
-        look: dict[str, Any] = {"color": colour, "label": name}
-        axis.plot(*zip(*points, strict=True), f"{mark}-", **look)
+        points = sorted((count, value) for (scheme, count), value in sent.items() if scheme == name)
+        style: dict[str, Any] = {"color": colour, "label": name}
+        axis.plot(*zip(*points, strict=True), f"{mark}-", **style)
+
     labels = {"xlabel": "ranks", "ylabel": "bytes per element"}
     axis.set(
         yscale="log", xticks=sorted(ranks.get(n, ())), title=f"Bytes sent per rank, {n} elements", **labels

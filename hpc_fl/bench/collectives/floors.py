@@ -47,7 +47,10 @@ def _encoding(codec: Codec, n: int) -> Callable[[Tensor], object]:
 def _shard_sum(n: int, ranks: int) -> Callable[[Tensor], None]:
     """Return a call that adds the signs of the other ranks to the first n elements, and encodes the sum."""
     rows = np.random.default_rng(0).integers(0, 256, (ranks - 1, -(-n // 8)), dtype=np.uint8)
-    steps, bits, bounds = np.full((ranks - 1, 1), 1 / ranks, np.float32), rows[0].copy(), np.array([0, n])
+    steps = np.full((ranks - 1, 1), 1 / ranks, np.float32)
+    bits = rows[0].copy()
+    bounds = np.array([0, n])
+    # A call reads the first pair and writes the second, and then the two swap.
     residuals = [(torch.zeros(n).numpy(), np.zeros(1, np.float32)) for _ in range(2)]
 
     def call(buffer: Tensor) -> None:

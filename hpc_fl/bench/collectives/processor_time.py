@@ -47,5 +47,5 @@ def _median_seconds(transport: Transport, *, n: int, times: int, warmup: int) ->
         mean.allreduce(buffer)
         return time.thread_time() - start
 
-    means = [reduction(transport, codec) for codec in (QSGD(4, rounding="nearest"), OneBit.rotated())]
-    return interleave(*(partial(seconds, mean) for mean in means), times=times, warmup=warmup)
+    reductions = [reduction(transport, codec) for codec in (QSGD(4, rounding="nearest"), OneBit.rotated())]
+    return interleave(*(partial(seconds, mean) for mean in reductions), times=times, warmup=warmup)

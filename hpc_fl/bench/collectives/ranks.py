@@ -129,7 +129,9 @@ def best_settings(n: int, where: int | NetLab, repeats: int = 1) -> Mapping[str,
     Horovod calls that allreduce. Each entry is tried in its own job, as Open MPI reads settings at start-up.
     """
     trial = Series(n, (), (MPI,), times=_TRIALS, warmup=1, repeats=repeats, statistic="least")
-    seconds = {name: _run(trial, where, TIME_LIMIT, some)[0].seconds for name, some in SETTINGS.items()}
+    seconds = {
+        name: _run(trial, where, TIME_LIMIT, settings)[0].seconds for name, settings in SETTINGS.items()
+    }
     best = min(seconds, key=seconds.__getitem__)
     tried = ", ".join(f"{name} {format_value(took, 's')}" for name, took in seconds.items())
     print(f"allreduce of Open MPI, {n} elements: {best} (tried: {tried})", flush=True)
@@ -168,8 +170,8 @@ class _CallTimer:
     def call(self, subject: _Subject, *, record: bool = True) -> None:
         """Time one sample of ``subject``, and store it if ``record`` is set. Every rank must call this."""
         self._refill()
-        wire = self._wire()
-        sent = subject.ledger.total
+        wire_before = self._wire()
+        sent_before = subject.ledger.total
         self._transport.barrier()
         start = time.perf_counter()
         for _ in range(self._series.repeats):
@@ -178,8 +180,8 @@ class _CallTimer:
         if record:
             subject.seconds.append(seconds)
             # All ranks have received their data, so the counters include the whole call.
-            subject.wire += self._wire() - wire
-            subject.sent += subject.ledger.total - sent
+            subject.wire += self._wire() - wire_before
+            subject.sent += subject.ledger.total - sent_before
 
     def _refill(self) -> None:
         """Copy the source with a new rotation, so that the largest elements move between calls."""
@@ -200,10 +202,11 @@ def measure(transport: Transport, series: Series) -> list[Timing]:
     """Time every scheme and baseline of a series. Every rank must call this, and all get the same timings."""
     subjects = [_Subject(name, series.case(name)) for name in (*series.schemes, *series.peers)]
     subjects += [
-        _Subject(floor_name(one.name), Case(one.case.floor, has_residual=one.case.has_residual))
-        for one in subjects
-        if series.floors and one.case.floor is not None
+        _Subject(floor_name(subject.name), Case(subject.case.floor, has_residual=subject.case.has_residual))
+        for subject in subjects
+        if series.floors and subject.case.floor is not None
     ]
+
     # A background thread would disturb other subjects, so its owner is open only for its own calls.
     isolated = [subject for subject in subjects if subject.case.isolated]
     others = [subject for subject in subjects if not subject.case.isolated]
@@ -211,11 +214,13 @@ def measure(transport: Transport, series: Series) -> list[Timing]:
         timer = _CallTimer(transport, series)
         for subject in others:
             subject.call = opened.enter_context(subject.case.open(transport, subject.ledger, series.n))
+
         for turn in range(series.warmup):
             for subject in others:
                 # Only a scheme with a residual needs more than one call to reach its steady state.
                 if turn == 0 or subject.case.has_residual:
                     timer.call(subject, record=False)
+
         for turn in range(series.times):
             # Shutting down a thread can delay the next call by 40 ms, so absorb that in an untimed call.
             if isolated and turn:
@@ -227,6 +232,7 @@ def measure(transport: Transport, series: Series) -> list[Timing]:
                 with subject.case.open(transport, subject.ledger, series.n) as subject.call:
                     timer.call(subject, record=False)
                     timer.call(subject)
+
     timings = [_timing(transport, series, subject) for subject in others + isolated]
     return timings + [_stress_test(transport, series, name, runs) for name, runs in series.endure.items()]
 
@@ -245,17 +251,19 @@ def _stress_test(transport: Transport, series: Series, name: str, runs: int) -> 
 
 
 def _timing(transport: Transport, series: Series, subject: _Subject) -> Timing:
-    everyone = np.zeros((transport.size, 2), np.int64)
-    transport.allgather(np.array([subject.sent, subject.wire]), everyone)
-    sent, wire = (everyone / (series.times * series.repeats)).T
-    most = int(sent.argmax())
+    bytes_by_rank = np.zeros((transport.size, 2), np.int64)
+    transport.allgather(np.array([subject.sent, subject.wire]), bytes_by_rank)
+    calls = series.times * series.repeats
+    sent, wire = (bytes_by_rank / calls).T
+    busiest = int(sent.argmax())
+
     seconds = float(_STATISTICS[series.statistic](subject.seconds))
     threads = torch.get_num_threads()
-    results = Timing(subject.name, series.n, transport.size, threads, seconds, round(sent[most]))
+    timing = Timing(subject.name, series.n, transport.size, threads, seconds, round(sent[busiest]))
     if not series.wire:
-        return results
-    off = float(np.abs(wire / sent - 1).max()) if sent.all() else None
-    return replace(results, wire=round(wire[most]), off=off)
+        return timing
+    mismatch = float(np.abs(wire / sent - 1).max()) if sent.all() else None
+    return replace(timing, wire=round(wire[busiest]), off=mismatch)
 
 
 def measure_all(*several: dict[str, Any]) -> list[dict[str, Any]]:

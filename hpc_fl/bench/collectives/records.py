@@ -45,15 +45,16 @@ def records_of(
     A peer without a timing counts as not installed, and targets against it are not checked.
     """
     records: list[Record] = []
-    for (n, ranks), some in groupby(timings, lambda timing: (timing.n, timing.ranks)):
-        results = {timing.name: timing for timing in some}
-        where = f"{f'{n / 1e6:.3g}M' if n >= 1_000_000 else n} x {ranks}, {place.name}"
+    for (n, ranks), group in groupby(timings, lambda timing: (timing.n, timing.ranks)):
+        results = {timing.name: timing for timing in group}
+        size = f"{n / 1e6:.3g}M" if n >= 1_000_000 else str(n)
+        where = f"{size} x {ranks}, {place.name}"
         for name, timing in results.items():
             if name in cases:
                 records += _Scheme(place, results, timing, cases[name], f"{name}, {where}").records(peers)
             elif timing.ended is not None:
                 # The stress test for hangs. If one run hangs, none counts as finished.
-                wanted = float(name.split()[-2])
+                wanted = float(name.split()[-2])  # The name ends as in "50 runs".
                 fields = {"n": n, "ranks": ranks, "threads": timing.threads}
                 title = f"{name}, {where}: ended"
                 records.append(Record.at_least(title, float(timing.ended), wanted, "runs", **fields))
@@ -73,23 +74,28 @@ class _Scheme:
     def records(self, peers: Sequence[str]) -> Iterator[Record]:
         timing = self.timing
         fields = self._fields
+
         if self._limit is not None:
             yield self._compare(LIMIT, self._limit)
         for peer in peers:
-            other = self.found.get(peer)
-            yield self._compare(peer, other.seconds) if other else self._missing_baseline(peer)
+            peer_timing = self.found.get(peer)
+            yield self._compare(peer, peer_timing.seconds) if peer_timing else self._missing_baseline(peer)
         if floor := self.found.get(floor_name(timing.name)):
             yield self._compare(FLOOR, floor.seconds + (self._limit or 0.0))
+
         # A target may also name another scheme, or a baseline that only this scheme has.
-        named = {*self.case.lab, *self.case.local, *self.case.medium, *self.case.slow}
-        for name in self.found.keys() & named - {*PEERS, *peers}:
+        target_baselines = {*self.case.lab, *self.case.local, *self.case.medium, *self.case.slow}
+        for name in self.found.keys() & (target_baselines - {*PEERS, *peers}):
             yield self._compare(name, self.found[name].seconds)
+
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
             record = Record.at_least(
                 f"{self.title}: {BREAK_EVEN}", self._break_even_gbit, wanted or 1.0, "Gbit/s", **fields
             )
             yield record if wanted else replace(record, bar=None, holds=None)
+
+        # The bytes in the ledger, compared with the interface's count and with the formula.
         if timing.off is not None and timing.n > SMALL:
             record = Record.at_most(f"{self.title}: {COUNTED}", 100 * timing.off, _WIRE_TARGET, "%", **fields)
             yield record if timing.bytes >= _LARGE_MESSAGE else replace(record, bar=None, holds=None)
@@ -114,10 +120,10 @@ class _Scheme:
         if self.place.name != "local" or not dense or self.timing in dense or self.timing.n <= SMALL:
             return None
         peers = [self.found[name] for name in (MPI, HOROVOD) if name in self.found]
-        added = self.timing.seconds - min(one.seconds for one in dense + peers)
+        added_seconds = self.timing.seconds - min(timing.seconds for timing in dense + peers)
         # Use the formula, because a dense allreduce in shared memory may send nothing.
-        plain = dense_bytes(self.timing.n, self.timing.ranks)
-        return min(break_even(plain, self.timing.bytes, added) / 1e9, ANY)
+        uncompressed_bytes = dense_bytes(self.timing.n, self.timing.ranks)
+        return min(break_even(uncompressed_bytes, self.timing.bytes, added_seconds) / 1e9, ANY)
 
     def _compare(self, baseline: str, seconds: float) -> Record:
         share = {} if self._limit is None else {"share": self._limit / self.timing.seconds}

@@ -81,23 +81,26 @@ def _print(model: str, transport_name: str, world: ClusterModel, choice: CodecCh
         f"{8 * link.bandwidth / 1e9:.3g} Gbit/s each way",
         soft_wrap=True,
     )
+
     dense = choice.forecasts[0]
     rows = []
-    for one in choice.forecasts:
-        kernel = world.kernels[one.candidate.codec]
-        options = one.candidate.options
+    for forecast in choice.forecasts:
+        candidate = forecast.candidate
+        kernel = world.kernels[candidate.codec]
+        options = [f"{key}={value}" for key, value in candidate.options.items()]
         row = {
-            "codec": " ".join([one.candidate.codec, *(f"{key}={value}" for key, value in options.items())]),
-            "collective": one.candidate.collective,
+            "codec": " ".join([candidate.codec, *options]),
+            "collective": candidate.collective,
             "encode": f"{kernel.encode * 1e9:.2f} ns",
             "decode": f"{kernel.decode * 1e9:.2f} ns",
-            "bytes": f"{one.work.nbytes / 1e6:.3f} MB",
-            "computing": f"{one.work.computing * 1e3:.2f} ms",
-            "predicted": f"{one.seconds * 1e3:.2f} ms",
-            "over dense": f"x {dense.seconds / one.seconds:.2f}" if one.seconds else "",
-            "break-even": "" if one is dense else f"{one.break_even * 8e-9:.3g} Gbit/s",
+            "bytes": f"{forecast.work.nbytes / 1e6:.3f} MB",
+            "computing": f"{forecast.work.computing * 1e3:.2f} ms",
+            "predicted": f"{forecast.seconds * 1e3:.2f} ms",
+            "over dense": f"x {dense.seconds / forecast.seconds:.2f}" if forecast.seconds else "",
+            "break-even": "" if forecast is dense else f"{forecast.break_even * 8e-9:.3g} Gbit/s",
         }
         rows.append(row)
+
     table = plain_table(*rows[0], words=2)
     for row in rows:
         table.add_row(*row.values())

@@ -19,8 +19,9 @@ def wire_bytes(interface: str = INTERFACE, *, with_retransmissions: bool = False
     lost. Only the retransmissions of this process's open connections are subtracted.
     """
     lines = Path("/proc/self/net/dev").read_text().splitlines()
-    names = (line.partition(":") for line in lines)
-    sent = next(int(counters.split()[8]) for name, _, counters in names if name.strip() == interface)
+    entries = (line.partition(":") for line in lines)
+    # Eight counters of received traffic come before the bytes sent.
+    sent = next(int(counters.split()[8]) for name, _, counters in entries if name.strip() == interface)
     if with_retransmissions:
         return sent
     return sent - sum(_retransmitted(int(path.name)) for path in Path("/proc/self/fd").iterdir())

@@ -48,6 +48,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         [opts.number("nodes")],
         opts.numbers("steps") or [None],
     )
+
     # Only the main strategies run on the tasks that are judged by their loss. FedSGD has no local optimiser.
     cases = [
         case
@@ -60,16 +61,17 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         case.config(0)  # Reject an invalid case before any run.
         if case.ranks % case.nodes:
             raise ConfigError(f"nodes: got {case.nodes}, expected a divisor of the {case.ranks} ranks")
+
     by_title = {_title(case): case for case in cases}
     scores: dict[Case, list[float]] = {}
     for title, runs in in_processes(score_and_alarm, by_title, opts):
         case = by_title[title]
-        found, alarms = zip(*runs, strict=True)
-        scores[case] = list(found)
+        seed_scores, alarms = zip(*runs, strict=True)
+        scores[case] = list(seed_scores)
         if case.codec != DENSE:
-            yield [compare(case, found, scores[case._replace(codec=DENSE)], sum(alarms))]
+            yield [compare(case, seed_scores, scores[case._replace(codec=DENSE)], sum(alarms))]
         if case.codec == "onebit" and (unrotated := scores.get(case._replace(codec="unrotated"))):
-            yield [compare_with_unrotated(case, found, unrotated)]
+            yield [compare_with_unrotated(case, seed_scores, unrotated)]
 
 
 def in_processes(
@@ -82,8 +84,8 @@ def in_processes(
             title: (title, [pool.submit(train, case, seed, Path(opts["fashion"])) for seed in seeds])
             for title, case in cases.items()
         }
-        for title, runs in track(pending):
-            yield title, [one.result() for one in runs]
+        for title, futures in track(pending):
+            yield title, [future.result() for future in futures]
 
 
 @contextmanager
@@ -102,7 +104,10 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: 
     title = _title(case)
     warns = case.warns()
     is_main = case.codec in _MAIN_MARGINS and case.strategy in _MAIN_STRATEGIES
-    notes = ", warns" * warns + f", the guard acts in {alarms}" * bool(alarms)
+    notes = ", warns" if warns else ""
+    if alarms:
+        notes += f", the guard acts in {alarms}"
+
     if task.by_accuracy:
         changes = np.subtract(found, dense)
         title += f": {changes.mean():+.1f} ± {standard_error(changes):.1f} points{notes}"
@@ -113,21 +118,24 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: 
     else:
         ratios = np.divide(found, dense)
         title += f": {ratios.mean():.2f} ± {standard_error(ratios):.2f} times the loss{notes}"
-        of_top_k = None if case.strategy == "fedadam" else 4.0
-        most = {"onebit": 2.0, "qtopk": 2.0, "topk": of_top_k}.get(case.codec)
-        record = Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=case.ranks)
+        topk_target = None if case.strategy == "fedadam" else 4.0
+        target = {"onebit": 2.0, "qtopk": 2.0, "topk": topk_target}.get(case.codec)
+        record = Record.of(title, fmean(found), "dense", fmean(dense), target, unit="loss", ranks=case.ranks)
+
     if alarms and is_main and case.codec == "onebit":
         return replace(record, holds=False)
-    return replace(record, holds=True) if warns and task.by_accuracy and not is_main else record
+    if warns and task.by_accuracy and not is_main:
+        return replace(record, holds=True)
+    return record
 
 
 def compare_with_unrotated(case: Case, found: Sequence[float], unrotated: Sequence[float]) -> Record:
     """Compare 1-bit's scores with those of plain blocks. They may be worse by two standard errors."""
     by_accuracy = TASKS[case.task].by_accuracy
-    losses = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
-    allowed = float(np.nan_to_num(2 * standard_error(losses)))
+    worse_by = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
+    allowed = float(np.nan_to_num(2 * standard_error(worse_by)))
     unit = "%" if by_accuracy else "loss"
-    more = {"holds": bool(losses.mean() <= allowed), "unit": unit, "ranks": case.ranks}
+    more = {"holds": bool(worse_by.mean() <= allowed), "unit": unit, "ranks": case.ranks}
     return Record.of(_title(case), fmean(found), "unrotated", fmean(unrotated), None, **more)
 
 
@@ -137,6 +145,10 @@ def standard_error(values: np.typing.NDArray[np.float64]) -> float:
 
 
 def _title(case: Case) -> str:
-    ranks = f"{case.ranks} ranks" + f" on {case.nodes} nodes" * (case.nodes > 1)
-    rounds = f"{case.rounds} rounds" + f" of {case.steps} steps" * bool(case.steps)
+    ranks = f"{case.ranks} ranks"
+    if case.nodes > 1:
+        ranks += f" on {case.nodes} nodes"
+    rounds = f"{case.rounds} rounds"
+    if case.steps:
+        rounds += f" of {case.steps} steps"
     return f"{case.task}, {ranks}, {rounds}, {case.strategy}, {case.optimizer}, {case.codec}"

@@ -41,12 +41,12 @@ class _Residual(nn.Module):
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
         stride = 1 if inputs == outputs else 2
-        self.conv1 = nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False)
+        self.conv1 = nn.Conv2d(inputs, outputs, kernel_size=3, stride=stride, padding=1, bias=False)
         self.bn1 = nn.BatchNorm2d(outputs)
-        self.conv2 = nn.Conv2d(outputs, outputs, 3, 1, 1, bias=False)
+        self.conv2 = nn.Conv2d(outputs, outputs, kernel_size=3, stride=1, padding=1, bias=False)
         self.bn2 = nn.BatchNorm2d(outputs)
         shortcut = nn.Conv2d(inputs, outputs, 1, stride, bias=False), nn.BatchNorm2d(outputs)
-        self.downsample = nn.Sequential(*shortcut if stride > 1 else ())
+        self.downsample = nn.Sequential(*shortcut) if stride > 1 else nn.Sequential()
 
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = self.bn2(self.conv2(self.bn1(self.conv1(x)).relu())) + self.downsample(x)
@@ -58,7 +58,7 @@ class ResNet18(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.conv1 = nn.Conv2d(3, 64, 7, 2, 3, bias=False)
+        self.conv1 = nn.Conv2d(3, 64, kernel_size=7, stride=2, padding=3, bias=False)
         self.bn1 = nn.BatchNorm2d(64)
         self.layer1, self.layer2, self.layer3, self.layer4 = (
             nn.Sequential(_Residual(inputs, outputs), _Residual(outputs, outputs))
@@ -86,9 +86,9 @@ def _resnet_weights() -> dict[str, Tensor]:
 def full_size_fashion(root: Path) -> Dataset:
     """Load 12,000 training and 2,000 test images of Fashion-MNIST, and download the weights for them."""
     _resnet_weights()  # once, before the ranks' threads ask for them
-    whole = fashion_mnist(root)
+    dataset = fashion_mnist(root)
     return from_arrays(
-        "fashion_mnist", *whole.train.rows(np.arange(12_000)), *whole.test.rows(np.arange(2000))
+        "fashion_mnist", *dataset.train.rows(np.arange(12_000)), *dataset.test.rows(np.arange(2000))
     )
 
 
@@ -118,9 +118,10 @@ def _sentences(package: str) -> list[str]:
     """Return the sentences of over five words in the docstrings of a package of Python's library."""
     files = Path(sysconfig.get_path("stdlib"), package).rglob("*.py")
     nodes = (node for file in files for node in ast.walk(ast.parse(file.read_bytes())))
-    texts = (ast.get_docstring(one) or "" for one in nodes if isinstance(one, ast.FunctionDef | ast.ClassDef))
-    words = (sentence.split() for text in texts for sentence in re.split(r"(?<=\.)\s", text))
-    return sorted({" ".join(one) for one in words if len(one) > 5})
+    definitions = (node for node in nodes if isinstance(node, ast.FunctionDef | ast.ClassDef))
+    texts = (ast.get_docstring(definition) or "" for definition in definitions)
+    sentences = (sentence.split() for text in texts for sentence in re.split(r"(?<=\.)\s", text))
+    return sorted({" ".join(words) for words in sentences if len(words) > 5})
 
 
 @cache
@@ -128,13 +129,14 @@ def docstrings(_: Path) -> Dataset:
     """Return tokenised sentences, each labelled by the package that it documents, and download MiniLM."""
     _minilm_encoder()  # once, before the ranks' threads ask for it
     rng = np.random.default_rng(0)
-    chosen = [rng.permutation(_sentences(one))[:_SENTENCES_PER_CLASS] for one in _PACKAGES.split()]
+    chosen = [rng.permutation(_sentences(package))[:_SENTENCES_PER_CLASS] for package in _PACKAGES.split()]
     order = rng.permutation(sum(map(len, chosen)))
     texts = np.concatenate(chosen)[order]
     y = np.repeat(np.arange(_CLASSES), list(map(len, chosen)))[order]
+
     tokenizer = _library("transformers").AutoTokenizer.from_pretrained(_MINILM)
     x = np.array(
         tokenizer(texts.tolist(), max_length=_TOKENS, truncation=True, padding="max_length").input_ids
     )
-    test = _TEST_SENTENCES
-    return from_arrays("docstrings", x[test:], y[test:], x[:test], y[:test])
+    held_out = _TEST_SENTENCES
+    return from_arrays("docstrings", x[held_out:], y[held_out:], x[:held_out], y[:held_out])

@@ -22,7 +22,7 @@ _ADAPTED: Final = 100
 
 def _split(name: str, x: NDArray[Any], y: NDArray[Any]) -> Dataset:
     """Return a data set whose first fifth is held out, with real numbers as float32."""
-    x, y = (one.astype(np.float32) if one.dtype.kind == "f" else one for one in (x, y))
+    x, y = (array.astype(np.float32) if array.dtype.kind == "f" else array for array in (x, y))
     held_out = len(x) // 5
     return from_arrays(name, x[held_out:], y[held_out:], x[:held_out], y[:held_out])
 
@@ -62,7 +62,8 @@ def padded_sentences(_: Path) -> Dataset:
     sentiment = rng.normal(size=_WORDS)
     sentiment[0] = 0
     x = rng.integers(1, _WORDS, (_SAMPLES, 100))
-    x[np.arange(100) >= rng.integers(3, 12, (_SAMPLES, 1))] = 0
+    lengths = rng.integers(3, 12, (_SAMPLES, 1))
+    x[np.arange(100) >= lengths] = 0
     return _split("padded sentences", x, (sentiment[x].sum(1) > 0).astype(np.int64))
 
 
@@ -187,7 +188,8 @@ def raw_columns(_: Path) -> Dataset:
     """Return 8 classes, which depend on 60 one-hot columns and on 4 columns with a spread of 30."""
     rng = np.random.default_rng(0)
     count = 8000
-    x = np.concatenate([np.eye(60)[rng.integers(60, size=count)], 30 * rng.normal(size=(count, 4))], 1)
+    categories = rng.integers(60, size=count)
+    x = np.concatenate([np.eye(60)[categories], 30 * rng.normal(size=(count, 4))], 1)
     weights = rng.normal(size=(64, 8)) * np.repeat([2.0, 0.03], [60, 4])[:, None]
     return _split("raw columns", x, (x @ weights + rng.gumbel(size=(count, 8))).argmax(1))
 
@@ -196,7 +198,8 @@ def separable_classes(_: Path) -> Dataset:
     """Return five distant clusters, on which the loss tends to 0."""
     rng = np.random.default_rng(0)
     y = rng.integers(5, size=3000)
-    return _split("separable classes", 2 * rng.normal(size=(5, 30))[y] + rng.normal(size=(len(y), 30)), y)
+    centres = 2 * rng.normal(size=(5, 30))
+    return _split("separable classes", centres[y] + rng.normal(size=(len(y), 30)), y)
 
 
 def unscaled_table(_: Path) -> Dataset:

@@ -164,13 +164,20 @@ TASKS: Final[Mapping[str, Task]] = {
         pretrained.ResNet18,
         _SKEWED,
         {"SGD": 0.05},
-        32,
-        True,
-        3,
+        batch_size=32,
+        by_accuracy=True,
+        steps=3,
         is_pretrained=True,
     ),
     "minilm": Task(
-        pretrained.docstrings, pretrained.MiniLM, _SKEWED, {"Adam": 3e-4}, 16, True, 3, is_pretrained=True
+        pretrained.docstrings,
+        pretrained.MiniLM,
+        _SKEWED,
+        {"Adam": 3e-4},
+        batch_size=16,
+        by_accuracy=True,
+        steps=3,
+        is_pretrained=True,
     ),
 }
 
@@ -204,13 +211,15 @@ class Case(NamedTuple):
     def config(self, seed: int) -> Config:
         """Return the configuration of a silent run that is evaluated once, or raise ConfigError."""
         task = TASKS[self.task]
-        lowered = self.optimizer == "Adam" and self.strategy in _SUMMED_MOMENTUM
-        optimizer = {"name": self.optimizer, "lr": task.rates[self.optimizer] / (10 if lowered else 1)}
-        optimizer |= {"fused": True} if task.is_pretrained else {}  # Unfused Adam takes half of a step.
+        lr_divisor = 10 if self.optimizer == "Adam" and self.strategy in _SUMMED_MOMENTUM else 1
+        optimizer = {"name": self.optimizer, "lr": task.rates[self.optimizer] / lr_divisor}
+        if task.is_pretrained:
+            optimizer |= {"fused": True}  # Unfused Adam takes half of a step's time.
         training = {"batch_size": task.batch_size, "executor": "loop"}
         if self.strategy != "fedsgd":
             training["steps"] = self.steps or task.steps
             training |= {"optimizer": optimizer, "optimizer_groups": task.optimizer_groups}
+
         levels = 1 if self.codec == DENSE else min(self.nodes, 2)
         settings = {
             "seed": seed,
@@ -284,13 +293,15 @@ def train_case(case: Case, seed: int, fashion: Path) -> Run:
         hosts = [number * case.nodes // ranks for number in range(ranks)]
         result = run_ranks(ranks, rank, TIME_LIMIT, hosts=hosts)[0]
         last_round = read_jsonl(run_dir / "metrics.jsonl")[-1]
-    warnings = [text for one in records if TRAIN.four_bits in (text := one.getMessage())]
+
+    messages = [record.getMessage() for record in records]
+    warnings = [message for message in messages if TRAIN.four_bits in message]
     return Run(
         score=100 * (result.accuracy or 0.0) if task.by_accuracy else result.loss,
         loss=result.loss,
         noise=last_round.get("codec_noise"),
         warns=bool(warnings),
-        warns_of_noise=any("noise" in text for text in warnings),
+        warns_of_noise=any("noise" in message for message in warnings),
     )
 
 
