@@ -39,7 +39,8 @@ static inline float sum_at(const float* g, const SignTerms& terms, int64_t i) {
 }
 
 // The elements that share a scale in nearest rounding, and the magnitude (2^116) from which it rejects a block.
-constexpr int NEAREST_BLOCK = 64, ROTATED_BLOCK = 256;
+constexpr int NEAREST_BLOCK = 64;
+constexpr int ROTATED_BLOCK = 256;
 constexpr uint32_t ROUNDING_LIMIT = (127u + 116) << 23;
 static inline int64_t rounding_block(int64_t width) { return width <= 2 ? ROTATED_BLOCK : NEAREST_BLOCK; }
 
@@ -126,8 +127,8 @@ struct Blocks {
     void (*sum_rounded)(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out,
                         bool streams);
 
-    // The last three accept any n. hpc_fl/compression/backends/dense.py defines them, but this scale_add returns the largest
-    // magnitude of x.
+    // The last three accept any n. hpc_fl/compression/backends/dense.py defines them, but this scale_add
+    // returns the largest magnitude of x.
     uint32_t (*scale_add)(const float* x, float weight, const float* y, float* out, int64_t n, bool streams);
     void (*to_halves)(const float* x, float weight, const uint16_t* y, bool bf16, uint16_t* out, float* rounded,
                       int64_t n);

@@ -27,10 +27,10 @@ inline I magnitude(F x) { return bits_of(x) & static_cast<int32_t>(MAGNITUDE); }
 inline I larger(I a, I b) { return a > b ? a : b; }
 // Returns `size` with the sign flipped in the lanes whose bit is set.
 inline F flipped(F size, uint32_t bits) {
-    I lane;
-    for (int j = 0; j < W; ++j) lane[j] = 1 << j;
-    const I set = (static_cast<int32_t>(bits) & lane) != 0;
-    return float_of(bits_of(size) ^ (set & INT32_MIN));
+    I lane_bit;
+    for (int j = 0; j < W; ++j) lane_bit[j] = 1 << j;
+    const I is_set = (static_cast<int32_t>(bits) & lane_bit) != 0;
+    return float_of(bits_of(size) ^ (is_set & INT32_MIN));
 }
 
 // Returns `size`, which has no sign bit, with that of `sign`.
@@ -80,7 +80,9 @@ inline bool can_stream(const float* p) { return reinterpret_cast<uintptr_t>(p) %
 // The ways in which a pass writes its output.
 enum Output { NONE, STORED, STREAMED };
 
-inline Output output_to(const float* p, bool streams) { return !p ? NONE : streams && can_stream(p) ? STREAMED : STORED; }
+inline Output output_to(const float* p, bool streams) {
+    return !p ? NONE : streams && can_stream(p) ? STREAMED : STORED;
+}
 
 template <Output output>
 inline void put(float* p, int64_t i, F x) {
@@ -96,27 +98,28 @@ template <bool has_e, Output output>
 uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
                    uint32_t upper, Found* found) {
     constexpr int64_t SPAN = 64;
-    const I bar = I{} + static_cast<int32_t>(lower);
-    const uint32_t cleared = lower > upper ? lower : upper;
+    const I lower_bound = I{} + static_cast<int32_t>(lower);
+    const uint32_t zero_from = lower > upper ? lower : upper;
     alignas(64) float sums[STRETCH];
-    uint64_t hits[STRETCH / SPAN];
-    I top{};
+    uint64_t hits[STRETCH / SPAN];  // a bit for each element that reaches `lower`
+    I top{};                        // the largest magnitude that each lane has seen
     int64_t i = 0;
     // This loop has no unpredictable branch, which would stall the loads from memory.
     for (; i + SPAN <= n; i += SPAN) {
-        I sizes[SPAN / W];
+        I magnitudes[SPAN / W];
 #pragma GCC unroll 16
         for (int j = 0; j < SPAN; j += W) {
             if (j % LINE == 0) prefetch(g + i + j);
             if (j % LINE == 0 && has_e) prefetch(e + i + j);
             const F x = has_e ? load(g + i + j) + load(e + i + j) : load(g + i + j);
-            const I size = sizes[j / W] = magnitude(x);
+            const I size = magnitudes[j / W] = magnitude(x);
             store(sums + i + j, x);
-            put<output>(c, i + j, size >= static_cast<int32_t>(cleared) ? F{} : x);
+            put<output>(c, i + j, size >= static_cast<int32_t>(zero_from) ? F{} : x);
             top = larger(top, size);
         }
-        hits[i / SPAN] = at_least_word(sizes, bar);
+        hits[i / SPAN] = at_least_word(magnitudes, lower_bound);
     }
+
     // Most words have at most two hits. Those are written unconditionally, and overwritten if they do not exist.
     uint16_t places[STRETCH + 2];
     int64_t count = 0;
@@ -127,20 +130,28 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
             count += word != 0;
             word &= word - 1;
         };
-        take(), take();
+        take();
+        take();
         while (word) take();
     }
+
+    // Scan the elements after the last whole span.
     uint32_t highest = largest(top);
     for (; i < n; ++i) {
         const float x = sums[i] = has_e ? g[i] + e[i] : g[i];
-        if (output != NONE) c[i] = key_of(x) >= cleared ? 0 : x;
+        if (output != NONE) c[i] = key_of(x) >= zero_from ? 0 : x;
         highest = key_of(x) > highest ? key_of(x) : highest;
         if (key_of(x) >= lower) places[count++] = static_cast<uint16_t>(i);
     }
+
+    // Append as many candidates as fit.
     count = count < found->room - found->count ? count : found->room - found->count;
     int32_t* const indices = found->indices + found->count;
     float* const values = found->values + found->count;
-    for (int64_t j = 0; j < count; ++j) indices[j] = static_cast<int32_t>(first + places[j]), values[j] = sums[places[j]];
+    for (int64_t j = 0; j < count; ++j) {
+        indices[j] = static_cast<int32_t>(first + places[j]);
+        values[j] = sums[places[j]];
+    }
     found->count += count;
     return highest;
 }
@@ -162,15 +173,19 @@ uint32_t select(const float* g, const float* e, float* c, int64_t n, int64_t fir
 
 void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* above, int64_t* equal) {
     const I limit = I{} + static_cast<int32_t>(bar);
-    I more{}, same{};  // a block is too short for these to overflow
+    I above_counts{}, equal_counts{};  // a block is too short for these to overflow
     int64_t i = 0;
     for (; i + W <= n; i += W) {
         prefetch(g + i);
         const I size = magnitude(e ? load(g + i) + load(e + i) : load(g + i));
-        more -= size > limit;
-        same -= size == limit;
+        // A comparison gives -1 in the lanes where it holds, so subtracting it counts them.
+        above_counts -= size > limit;
+        equal_counts -= size == limit;
     }
-    for (int j = 0; j < W; ++j) *above += more[j], *equal += same[j];
+    for (int j = 0; j < W; ++j) {
+        *above += above_counts[j];
+        *equal += equal_counts[j];
+    }
     for (; i < n; ++i) {
         const uint32_t size = key_of(e ? g[i] + e[i] : g[i]);
         *above += size > bar;
@@ -197,15 +212,17 @@ inline void add_terms(const SignTerms& terms, int64_t i, F (&x)[4]) {
 }
 
 template <bool has_e, Output output>
-void sign_in(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
+void sign_in(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n, uint8_t* bits,
+             double* sum) {
     // Sum 16 elements in float32, then accumulate in float64. The relative error is below 1e-6 for any data.
-    constexpr int64_t FOUR = 4 * W, SPAN = 16 * FOUR;
+    constexpr int64_t FOUR = 4 * W;
+    constexpr int64_t SPAN = 16 * FOUR;
     const F size = F{} + scale;
-    D all{};
+    D lane_sums{};
     int64_t i = 0;
     while (n - i >= FOUR) {
         const int64_t stop = n - i >= SPAN ? i + SPAN : i + (n - i) / FOUR * FOUR;
-        F part[4] = {};
+        F partial_sums[4] = {};
         for (; i < stop; i += FOUR) {
             for (int64_t j = 0; j < FOUR; j += LINE) {
                 prefetch_for_signs<output>(g + i + j);
@@ -219,18 +236,19 @@ void sign_in(const float* g, const SignTerms* terms, const float* e, float scale
                 const int64_t at = i + k * W;
                 F x = update[k];
                 if (has_e) {
-                    const F kept = load(e + at);
-                    x = x + (kept - with_sign(size, kept));
+                    const F previous = load(e + at);
+                    x = x + (previous - with_sign(size, previous));
                 }
                 put<output>(c, at, x);
-                part[k] += float_of(magnitude(x));
+                partial_sums[k] += float_of(magnitude(x));
                 word |= static_cast<uint64_t>(negative(x)) << (k * W);
             }
             __builtin_memcpy(bits + i / 8, &word, FOUR / 8);
         }
-        all += __builtin_convertvector((part[0] + part[1]) + (part[2] + part[3]), D);
+        lane_sums +=
+            __builtin_convertvector((partial_sums[0] + partial_sums[1]) + (partial_sums[2] + partial_sums[3]), D);
     }
-    for (int k = 0; k < W; ++k) *sum += all[k];
+    for (int k = 0; k < W; ++k) *sum += lane_sums[k];
     for (uint8_t byte = 0; i < n; ++i) {
         float x = terms ? sum_at(g, *terms, i) : g[i];
         if (has_e) x = x + (e[i] - __builtin_copysignf(scale, e[i]));
@@ -318,9 +336,10 @@ uint32_t add(const float* g, const float* e, float* total, int64_t n) {
 namespace {
 
 constexpr Blocks table(const char* name, bool (*supported)()) {
-    return {name, supported, select,     count,         sign,        unsign,    add_signs, write_signs,
-            add,  quantize,  dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves,
-            encode_difference, mix_lookahead, store_difference, mix_decoded, rotate_blocks, encode_rotated, add_rotated};
+    return {name, supported, select, count, sign, unsign, add_signs, write_signs,
+            add, quantize, dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves,
+            encode_difference, mix_lookahead, store_difference, mix_decoded,
+            rotate_blocks, encode_rotated, add_rotated};
 }
 
 }  // namespace

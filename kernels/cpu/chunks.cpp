@@ -36,7 +36,9 @@ struct Format {
 
     // Computes the nearest level of each magnitude. Processes up to 15 extra elements to fill whole vectors.
     void find_levels(const float* magnitudes, int64_t count, float scale, int32_t* levels) const {
-        const int32_t mantissa = bits / 2, dropped = 23 - mantissa, highest = (1 << (bits - 1)) - 1;
+        const int32_t mantissa = bits / 2;
+        const int32_t dropped = 23 - mantissa;
+        const int32_t highest = (1 << (bits - 1)) - 1;
         for (int64_t j = 0; j < (count + 15) / 16 * 16; ++j) {
             const uint32_t key = key_of(magnitudes[j] / scale) + (1u << (dropped - 1));
             const int32_t nearest = static_cast<int32_t>(key >> dropped) - (127 << mantissa);
@@ -64,9 +66,9 @@ struct Format {
             find_levels(magnitudes, count, scale, levels);
             double sum = 0, squares = 0;
             for (int64_t j = 0; j < count; ++j) {
-                const double f = factor(levels[j]);
-                sum += magnitudes[j] * f;
-                squares += f * f;
+                const double multiple = factor(levels[j]);
+                sum += magnitudes[j] * multiple;
+                squares += multiple * multiple;
             }
             scale = static_cast<float>(sum / squares);
         }
@@ -79,26 +81,37 @@ struct Format {
 // this chunk's on return. Returns false if an element is not finite.
 bool select(const Blocks& blocks, const float* g, const float* e, float* c, int64_t n, int64_t k, uint32_t* bar,
             Found* found) {
-    uint32_t lower = *bar, top = 0;
+    uint32_t lower = *bar;
+    uint32_t top = 0;
     for (uint64_t step = 1 << 20;; step *= 8) {  // lower by 6 to 12%, then by half, then by more
         lower = lower > step ? lower - static_cast<uint32_t>(step) : 0;
         found->count = 0;
         top = blocks.select(g, e, c, n, 0, lower, INFINITE, found, false);
         if (top >= INFINITE) return false;
         if (found->count >= k) break;
-        if (c) g = c, e = nullptr, c = nullptr;
+        if (c) {
+            g = c;
+            e = nullptr;
+            c = nullptr;
+        }
     }
-    const int64_t whole = (found->count + 15) / 16 * 16;
-    std::fill(found->values + found->count, found->values + whole, 0.0f);  // padding is not counted: bounds are > 0
+    const int64_t padded_count = (found->count + 15) / 16 * 16;
+    // The padding is not counted, because the bounds are above 0.
+    std::fill(found->values + found->count, found->values + padded_count, 0.0f);
+
+    // Bisect for a threshold that selects k.
     for (uint32_t high = top + 1; high - lower > 1;) {
         const uint32_t middle = lower + (high - lower) / 2;
         int64_t above = 0, equal = 0;
-        blocks.count(found->values, nullptr, whole, middle, &above, &equal);
+        blocks.count(found->values, nullptr, padded_count, middle, &above, &equal);
         (above + equal >= k ? lower : high) = middle;
         if (above <= k && above + equal >= k) break;
     }
     *bar = lower;
-    int64_t ties = lower ? k : 0, taken = 0;
+
+    // Keep the candidates above the threshold, and the first ties.
+    int64_t ties = lower ? k : 0;
+    int64_t taken = 0;
     for (int64_t j = 0; j < found->count; ++j) ties -= key_of(found->values[j]) > lower;
     for (int64_t j = 0; j < found->count; ++j) {
         const uint32_t key = key_of(found->values[j]);
@@ -120,7 +133,9 @@ class Bits {
         if (used_ < 32) return;
         const uint32_t whole = static_cast<uint32_t>(word_);
         std::memcpy(to_, &whole, 4);
-        to_ += 4, word_ >>= 32, used_ -= 32;
+        to_ += 4;
+        word_ >>= 32;
+        used_ -= 32;
     }
     void end() {
         for (; used_ > 0; used_ -= 8, word_ >>= 8) *to_++ = static_cast<uint8_t>(word_);
@@ -146,7 +161,8 @@ void add_chunks(const Run& run, Array<const float> g, Maybe<const float> e, Mayb
         uint32_t bar = 0;
         const int64_t stop = format.chunks() * (part + 1) / threads;
         for (int64_t chunk = format.chunks() * part / threads; chunk < stop; ++chunk) {
-            const int64_t start = chunk * size, length = std::min(size, g.size - start);
+            const int64_t start = chunk * size;
+            const int64_t length = std::min(size, g.size - start);
             const int64_t k = std::min(format.keep, length);
             Found found{indices, values, 0, BLOCK};
             if (!select(run.blocks, g.from(start), e.from(start), c.from(start), length, k, &bar, &found))
@@ -159,7 +175,8 @@ void add_chunks(const Run& run, Array<const float> g, Maybe<const float> e, Mayb
             for (int64_t j = 0; j < k; ++j) {
                 const bool is_there = j < found.count;
                 const int32_t at = static_cast<int32_t>(is_there ? indices[j] : length + j - found.count);
-                const int32_t gap = at - last - 1, level = is_there ? levels[j] : 0;
+                const int32_t gap = at - last - 1;
+                const int32_t level = is_there ? levels[j] : 0;
                 const int32_t sign = is_there && std::signbit(values[j]);
                 packed.add(level | sign << (format.bits - 1) | (gap & ((1 << format.low) - 1)) << format.bits,
                            format.width());
@@ -182,16 +199,21 @@ void decode_chunks(const Run&, Array<const uint8_t> codes, Array<const float> sc
     require(indices.size == ones.size && values.size == ones.size);
     const uint8_t* from = codes.data;
     uint64_t word = 0;
-    int64_t held = 0, j = 0, one = -1;
+    int64_t bits_held = 0;
+    int64_t j = 0;
+    int64_t previous_one = -1;
     for (int64_t chunk = 0; chunk < format.chunks(); ++chunk) {
-        const int64_t start = chunk * size, length = std::min(size, n - start), k = std::min(format.keep, length);
+        const int64_t start = chunk * size;
+        const int64_t length = std::min(size, n - start);
+        const int64_t k = std::min(format.keep, length);
         int64_t place = -1;
         for (const int64_t end = j + k; j < end; ++j) {
-            for (; held < format.width(); held += 8) word |= static_cast<uint64_t>(*from++) << held;
+            for (; bits_held < format.width(); bits_held += 8) word |= static_cast<uint64_t>(*from++) << bits_held;
             const uint32_t code = word & ((1u << format.width()) - 1);
-            word >>= format.width(), held -= format.width();
-            place += (ones.data[j] - one - 1) * (1 << format.low) + (code >> format.bits) + 1;
-            one = ones.data[j];
+            word >>= format.width();
+            bits_held -= format.width();
+            place += (ones.data[j] - previous_one - 1) * (1 << format.low) + (code >> format.bits) + 1;
+            previous_one = ones.data[j];
             const uint32_t level = code & ((1u << (format.bits - 1)) - 1);
             const float value = place < length ? format.value(level, scales.data[chunk]) : 0;
             indices.data[j] = static_cast<int32_t>(start + place);

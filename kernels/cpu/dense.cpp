@@ -10,7 +10,8 @@ int64_t scale_add(const Run& run, Array<const float> x, double weight, Maybe<con
     require(y.fits(n) && out.fits(n) && is_flag(streams));
     const int32_t threads = run.threads(n);
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
-        const int64_t i = part_begin(n, threads, part), length = part_begin(n, threads, part + 1) - i;
+        const int64_t i = part_begin(n, threads, part);
+        const int64_t length = part_begin(n, threads, part + 1) - i;
         return run.blocks.scale_add(x.from(i), static_cast<float>(weight), y.from(i), out.from(i), length, streams);
     });
     return top < INFINITE;
@@ -22,7 +23,8 @@ void to_halves(const Run& run, Array<const float> x, double weight, Maybe<const 
     require(y.fits(n) && out.size == n && rounded.fits(n) && is_flag(bf16));
     const int32_t threads = run.threads(n);
     for_parts(threads, [&](int32_t part) {
-        const int64_t i = part_begin(n, threads, part), length = part_begin(n, threads, part + 1) - i;
+        const int64_t i = part_begin(n, threads, part);
+        const int64_t length = part_begin(n, threads, part + 1) - i;
         run.blocks.to_halves(x.from(i), static_cast<float>(weight), y.from(i), bf16, out.from(i), rounded.from(i),
                              length);
     });
@@ -33,7 +35,8 @@ void from_halves(const Run& run, Array<const uint16_t> x, int64_t bf16, Array<fl
     require(out.size == n && is_flag(bf16) && is_flag(streams));
     const int32_t threads = run.threads(n);
     for_parts(threads, [&](int32_t part) {
-        const int64_t i = part_begin(n, threads, part), length = part_begin(n, threads, part + 1) - i;
+        const int64_t i = part_begin(n, threads, part);
+        const int64_t length = part_begin(n, threads, part + 1) - i;
         run.blocks.from_halves(x.from(i), bf16, out.from(i), length, streams);
     });
 }

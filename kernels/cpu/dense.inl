@@ -24,6 +24,7 @@ inline void produce(float* out, int64_t n, bool streams, const Vector& vector) {
     };
     const uintptr_t address = reinterpret_cast<uintptr_t>(out);
     if (streams && address % 4 == 0 && n >= LINE) {
+        // Write the elements before the first cache line boundary normally.
         partly(static_cast<int64_t>(-address % 64 / 4));
         for (; i + W <= n; i += W) stream(out + i, vector(i, W));
     }
@@ -64,8 +65,10 @@ uint32_t scale_add(const float* x, float weight, const float* y, float* out, int
 // Rounds to 16 bits, which the lower half of each lane receives. hpc_fl/compression/backends/dense.py has the rules.
 template <bool bf16>
 inline I narrowed(F x) {
-    constexpr int32_t GREATEST = bf16 ? 0x7f7f0000 : 0x477fe000, NOT_A_NUMBER = bf16 ? 0x7fc0 : 0x7e00;
-    const I size = magnitude(x), clamped = size < GREATEST ? size : I{} + GREATEST;
+    constexpr int32_t GREATEST = bf16 ? 0x7f7f0000 : 0x477fe000;
+    constexpr int32_t NOT_A_NUMBER = bf16 ? 0x7fc0 : 0x7e00;
+    const I size = magnitude(x);
+    const I clamped = size < GREATEST ? size : I{} + GREATEST;
     I half;
     if (bf16) {
         half = (clamped + 0x7fff + (clamped >> 16 & 1)) >> 16;
@@ -81,6 +84,7 @@ template <bool bf16>
 inline F widened(I half) {
     if (bf16) return (F)((U)half << 16);
     const I size = half & 0x7fff;
+    // The exponent biases differ by 127 - 15 = 112. Twice that takes infinity and NaN to the exponent 255.
     const I normal = (size << 13) + (size >= 0x7c00 ? I{} + (224 << 23) : I{} + (112 << 23));
     const I subnormal = bits_of(__builtin_convertvector(size, F) * 0x1p-24f);
     return float_of((size < 0x400 ? subnormal : normal) | (I)((U)(half & 0x8000) << 16));

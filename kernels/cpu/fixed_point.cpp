@@ -7,8 +7,11 @@
 namespace {
 
 constexpr int64_t SHARED = 256;  // the values that share an exponent
-constexpr int32_t ZERO_EXPONENT = -90, NOT_FINITE_EXPONENT = -128;
-constexpr uint32_t SIGN = ~MAGNITUDE, TWO_TO_23 = 0x4b000000, TWO_TO_31 = 0x4f000000;
+constexpr int32_t ZERO_EXPONENT = -90;
+constexpr int32_t NOT_FINITE_EXPONENT = -128;
+constexpr uint32_t SIGN = ~MAGNITUDE;
+constexpr uint32_t TWO_TO_23 = 0x4b000000;
+constexpr uint32_t TWO_TO_31 = 0x4f000000;
 
 #if defined(__x86_64__)
 template <typename Work>
@@ -28,7 +31,8 @@ template <typename Work>
 void vectorised(const Run& run, int64_t n, const Work& work) {
     const int32_t parts = run.threads(n);
     for_parts(parts, [&](int32_t part) {
-        const int64_t begin = part_begin(n, parts, part), end = part_begin(n, parts, part + 1);
+        const int64_t begin = part_begin(n, parts, part);
+        const int64_t end = part_begin(n, parts, part + 1);
 #if defined(__x86_64__)
         if (&run.blocks == &blocks_avx512) return with_avx512(work, begin, end);
         if (&run.blocks == &blocks_avx2) return with_avx2(work, begin, end);
@@ -53,7 +57,8 @@ struct Grid {
     template <typename Work>
     void for_runs(int64_t begin, int64_t end, const Work& work) const {
         for (int64_t i = begin; i < end;) {
-            const int64_t place = first % SHARED + i, count = std::min(end - i, SHARED - place % SHARED);
+            const int64_t place = first % SHARED + i;
+            const int64_t count = std::min(end - i, SHARED - place % SHARED);
             work(i, static_cast<int32_t>(count), scales[exponents[place / SHARED] + 128]);
             i += count;
         }
@@ -108,8 +113,13 @@ void encode_run(const float* x, int32_t n, float scale, uint32_t offset, int32_t
 // Adds `ROWS` masks, which start `stride` words apart. Those from row `added` on are subtracted.
 template <int ROWS>
 void add_rows(const uint32_t* masks, int64_t stride, int64_t added, int64_t n, uint32_t* words) {
-    uint32_t flips[ROWS], ones = 0;  // -m = ~m + 1
-    for (int row = 0; row < ROWS; ++row) flips[row] = row < added ? 0u : ~0u, ones -= flips[row];
+    // -m = ~m + 1, so a subtracted row is flipped, and adds 1 to `ones`.
+    uint32_t flips[ROWS];
+    uint32_t ones = 0;
+    for (int row = 0; row < ROWS; ++row) {
+        flips[row] = row < added ? 0u : ~0u;
+        ones -= flips[row];
+    }
 #pragma GCC ivdep
     for (int64_t i = 0; i < n; ++i) {
         uint32_t sum = words[i] + ones;
@@ -125,10 +135,10 @@ void block_exponents(const Run& run, Array<const float> x, Array<int8_t> exponen
     static_assert(BLOCK % SHARED == 0, "a thread's part must start where an exponent starts");
     vectorised(run, x.size, [=](int64_t begin, int64_t end) {
         for (int64_t start = begin; start < end; start += SHARED) {
-            int32_t most = 0;
+            int32_t largest_key = 0;
             for (int64_t i = start; i < std::min(end, start + SHARED); ++i)
-                most = std::max(most, static_cast<int32_t>(key_of(x.data[i])));
-            const int32_t exponent = (most >> 23) - 127;
+                largest_key = std::max(largest_key, static_cast<int32_t>(key_of(x.data[i])));
+            const int32_t exponent = (largest_key >> 23) - 127;
             exponents.data[start / SHARED] =
                 static_cast<int8_t>(exponent == 128 ? NOT_FINITE_EXPONENT : std::max(exponent, ZERO_EXPONENT));
         }
@@ -139,12 +149,14 @@ void encode_fixed(const Run& run, Array<const float> x, int64_t first, Array<con
                   Array<const float> scales, int64_t largest, uint64_t key, int64_t shift, Array<uint32_t> words) {
     const Grid grid(first, x.size, exponents, scales);
     require(words.size == x.size && largest >= 1 && largest <= 1 << 30 && shift >= 0 && shift < 32);
-    const int32_t limit = static_cast<int32_t>(largest), lowest = static_cast<int32_t>(shift);
-    const uint32_t key0 = static_cast<uint32_t>(key), key1 = static_cast<uint32_t>(key >> 32);
+    const int32_t limit = static_cast<int32_t>(largest);
+    const int32_t lowest_bit = static_cast<int32_t>(shift);
+    const uint32_t key0 = static_cast<uint32_t>(key);
+    const uint32_t key1 = static_cast<uint32_t>(key >> 32);
     vectorised(run, x.size, [=](int64_t begin, int64_t end) {
         grid.for_runs(begin, end, [=](int64_t at, int32_t n, float scale) {
             const auto encode = [=](auto round) {
-                encode_run(x.data + at, n, scale, limit, lowest, words.data + at, round);
+                encode_run(x.data + at, n, scale, limit, lowest_bit, words.data + at, round);
             };
             if (!key) return encode([](float value, int32_t) { return nearest(value); });
             const uint64_t place = first + at;  // a run does not cross a multiple of 2^32
@@ -159,13 +171,15 @@ void decode_fixed(const Run& run, Array<const uint32_t> words, int64_t first, Ar
     const Grid grid(first, words.size, exponents, scales);
     require(out.size == words.size && offset >= 0 && offset <= UINT32_MAX);
     require(shift >= 0 && shift < 32 && width >= 1 && width <= 32);
-    const uint32_t mask = ~0u >> (32 - width), zero = static_cast<uint32_t>(offset);
-    const int32_t lowest = static_cast<int32_t>(shift);
+    const uint32_t mask = ~0u >> (32 - width);
+    const uint32_t zero = static_cast<uint32_t>(offset);
+    const int32_t lowest_bit = static_cast<int32_t>(shift);
     vectorised(run, out.size, [=](int64_t begin, int64_t end) {
         grid.for_runs(begin, end, [=](int64_t at, int32_t n, float scale) {
 #pragma GCC ivdep
             for (int64_t i = at; i < at + n; ++i)
-                out.data[i] = static_cast<float>(static_cast<int32_t>((words.data[i] >> lowest & mask) - zero)) * scale;
+                out.data[i] =
+                    static_cast<float>(static_cast<int32_t>((words.data[i] >> lowest_bit & mask) - zero)) * scale;
         });
     });
 }

@@ -1,7 +1,9 @@
 // The part of rounding.inl that spaces a block's levels geometrically.
 // hpc_fl/compression/backends/geometric_levels.py has the formulas, and the reasons for the constants.
 
-constexpr int32_t GEOMETRIC = 0x8000, SPACINGS = 8, OCTAVE = 128;
+constexpr int32_t GEOMETRIC = 0x8000;
+constexpr int32_t SPACINGS = 8;
+constexpr int32_t OCTAVE = 128;
 
 // A height has 15 bits, so the arithmetic runs on two vectors at once. Each isa_*.cpp must define:
 //   Halves high_products(Halves x, Halves y)     the upper 16 bits of each product
@@ -28,7 +30,8 @@ template <I (*combine)(I, I)>
         const I is_upper = (lane_numbers() & distance) != 0;
 #pragma GCC unroll 8
         for (int i = 0; i < W; i += 2 * distance) {
-            const I first = x[i], second = x[i + distance];
+            const I first = x[i];
+            const I second = x[i + distance];
             x[i] = combine(is_upper ? second : first, exchanged(is_upper ? first : second, distance));
         }
     }
@@ -51,7 +54,8 @@ struct Depths {
         const Heights depth = highest - (upper_halves(x[i], x[i + 1]) & 0x7fff);
         const Heights is_stale = upper_halves((F)(load(g + i * W) == 0), (F)(load(g + (i + 1) * W) == 0));
         const Heights counted = (depth < 24 * OCTAVE + 1) & ~is_stale;
-        depths += depth & counted, counts -= counted;
+        depths += depth & counted;
+        counts -= counted;
         deepest = larger_halves(deepest, (I)(depth & counted));
     }
     return {(I)(pair_sums(depths) << 8 | pair_sums(counts)), deepest};
@@ -64,7 +68,8 @@ inline I quotient(I a, I b) {
 
 // Returns the scales of W blocks, or 0 for one that is not spread.
 inline I geometric_scales(I tops, Depths depths) {
-    const I total = depths.sums >> 8, count = depths.sums & 255;
+    const I total = depths.sums >> 8;
+    const I count = depths.sums & 255;
     const I deepest = larger(depths.deepest & 0xffff, depths.deepest >> 16);
     const I by_outlier = deepest & (deepest > 14 * OCTAVE);
     const I reach = larger(quotient(3 * total, larger(2 * count, I{} + 1)), by_outlier);
@@ -103,7 +108,8 @@ template <int width>
 [[gnu::always_inline]] inline void round_geometric(F (&x)[NEAREST_BLOCK / W], uint16_t scale, uint8_t* codes) {
     static constexpr StepDivisors<width> DIVISORS;
     const GeometricLevels levels(scale, width);
-    const int16_t step = static_cast<int16_t>(levels.step), origin = static_cast<int16_t>(levels.origin);
+    const int16_t step = static_cast<int16_t>(levels.step);
+    const int16_t origin = static_cast<int16_t>(levels.origin);
     const int16_t offset = static_cast<int16_t>((step / 2 < 3 * OCTAVE / 4 ? step / 2 : 3 * OCTAVE / 4) - 1 - origin);
     const int16_t unsent = static_cast<int16_t>(origin + step > OCTAVE ? origin + step - OCTAVE : 0);
     const Halves divisor = Halves{} + DIVISORS.of[scale % SPACINGS];
@@ -113,15 +119,19 @@ template <int width>
         F decoded[4];
 #pragma GCC unroll 2
         for (int j = 0; j < 4; j += 2) {
-            const Heights upper = upper_halves(x[i + j], x[i + j + 1]), height = upper & 0x7fff;
+            const Heights upper = upper_halves(x[i + j], x[i + j + 1]);
+            const Heights height = upper & 0x7fff;
             // This is the formula's level, counted from below.
             const Halves above_origin = (Halves)no_less_than(height + offset, step);
             const Heights is_sent = height > unsent;
             const Heights level = (Heights)(high_products(above_origin, divisor) >> DIVISORS.SHIFT) & is_sent;
             const Heights size = level * step + origin;
             const U value = (U)((size | (upper ^ height)) & is_sent & (size > 0));
-            q[j] = (I)level & 0xffff, q[j + 1] = (I)((U)level >> 16);
-            decoded[j] = (F)(value << 16), decoded[j + 1] = (F)(value & 0xffff0000);
+            // The even 16-bit lanes belong to vector j, and the odd ones to vector j + 1.
+            q[j] = (I)level & 0xffff;
+            q[j + 1] = (I)((U)level >> 16);
+            decoded[j] = (F)(value << 16);
+            decoded[j + 1] = (F)(value & 0xffff0000);
         }
         write_codes(narrow(q), x + i, width, codes + i * W / 8 * width);
         for (int j = 0; j < 4; ++j) x[i + j] = decoded[j];
@@ -146,15 +156,18 @@ template <int width>
 // Encodes a block with the `geometric` scale, or evenly if that is 0.
 template <int width>
 [[gnu::always_inline]] inline void encode_adaptive(const float* g, const F (&total)[NEAREST_BLOCK / W], uint32_t top,
-                                                   uint16_t geometric, float* residual, uint8_t* codes, uint16_t* scale) {
+                                                   uint16_t geometric, float* residual, uint8_t* codes,
+                                                   uint16_t* scale) {
     F x[NEAREST_BLOCK / W];
 #pragma GCC unroll 16
     for (int i = 0; i < NEAREST_BLOCK / W; ++i) x[i] = total[i];
     const bool is_sent = top >= LEAST_SENT && !is_zero(g);
-    if (is_sent && geometric)
-        round_geometric<width>(x, *scale = geometric, codes);
-    else
+    if (is_sent && geometric) {
+        *scale = geometric;
+        round_geometric<width>(x, geometric, codes);
+    } else {
         round_evenly(x, is_sent ? top : 0, width, codes, scale);
+    }
     if (!residual) return;
 #pragma GCC unroll 16
     for (int i = 0; i < NEAREST_BLOCK / W; ++i) store(residual + i * W, total[i] - x[i]);
@@ -168,12 +181,15 @@ template <int width>
 template <int width>
 uint32_t round_adaptive(const float* g, const float* e, float* residual, int64_t n, int, uint8_t* codes,
                         uint16_t* scales) {
-    constexpr int64_t SIZE = NEAREST_BLOCK, RING = 4 * W;  // a power of two that holds three batches
+    constexpr int64_t SIZE = NEAREST_BLOCK;
+    constexpr int64_t RING = 4 * W;  // a power of two that holds three batches
     const int64_t blocks = n / SIZE;
     F totals[RING][SIZE / W];
+    // Lane i of these three vectors belongs to block i of a batch.
     I tops_to_measure{}, tops_to_encode{}, geometric{};
     uint32_t highest = 0;
     for (int64_t first = 0; first < blocks + 2 * W && highest < ROUNDING_LIMIT; first += W) {
+        // Vector i of these arrays belongs to block i of a batch, until across_each reduces it to lane i.
         I tops[W], sums[W], deepest[W];
         for (int lane = 0; lane < W; ++lane) {
             tops[lane] = sums[lane] = deepest[lane] = I{};  // An initialiser would become a slow call of memset.
@@ -181,7 +197,8 @@ uint32_t round_adaptive(const float* g, const float* e, float* residual, int64_t
                 tops[lane] = add_block(g + b * SIZE, e ? e + b * SIZE : nullptr, totals[b % RING]);
             if (const int64_t b = first + lane - W; b >= 0 && b < blocks) {
                 const Depths depths = depths_of(g + b * SIZE, totals[b % RING], tops_to_measure[lane]);
-                sums[lane] = depths.sums, deepest[lane] = depths.deepest;
+                sums[lane] = depths.sums;
+                deepest[lane] = depths.deepest;
             }
             if (const int64_t b = first + lane - 2 * W; b >= 0 && b < blocks)
                 encode_adaptive<width>(g + b * SIZE, totals[b % RING], static_cast<uint32_t>(tops_to_encode[lane]),
@@ -189,7 +206,8 @@ uint32_t round_adaptive(const float* g, const float* e, float* residual, int64_t
                                        codes + b * SIZE / 8 * width, scales + b);
         }
         geometric = geometric_scales(tops_to_measure, {across_each<plus>(sums), across_each<larger_halves>(deepest)});
-        tops_to_encode = tops_to_measure, tops_to_measure = across_each<larger>(tops);
+        tops_to_encode = tops_to_measure;
+        tops_to_measure = across_each<larger>(tops);
         const uint32_t top = static_cast<uint32_t>(across_lanes<larger>(tops_to_measure));
         highest = top > highest ? top : highest;
     }

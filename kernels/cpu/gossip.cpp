@@ -43,7 +43,8 @@ void encode_difference(const Run& run, Array<const float> x, Array<const float> 
     require(shared.size == n && residual.size == n && bits.size == blocks_in(n, 8));
     require(scales.size == blocks_in(n, SIGN_BLOCK) && squares.size == scales.size);
     for_ranges(run, n, [&](int64_t begin, int64_t end) {
-        run.blocks.encode_difference(x.data, shared.data, residual.data, begin, end, bits.data, scales.data, squares.data);
+        run.blocks.encode_difference(x.data, shared.data, residual.data, begin, end, bits.data, scales.data,
+                                     squares.data);
     });
 }
 
@@ -51,8 +52,12 @@ void mix_lookahead(const Run& run, Array<const uint8_t, 2> rows, Array<const flo
                    Array<const int32_t> sources, Array<const float> weights, double step, double gain, double in_model,
                    double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
                    Array<float> residual) {
-    const int64_t n = x.size, m = rows.rows, nbytes = blocks_in(n, 8), blocks = blocks_in(n, SIGN_BLOCK);
-    require(shared.size == n && pull.size == n && trend.size == n && residual.size == n && weights.size == sources.size);
+    const int64_t n = x.size;
+    const int64_t m = rows.rows;
+    const int64_t nbytes = blocks_in(n, 8);
+    const int64_t blocks = blocks_in(n, SIGN_BLOCK);
+    require(shared.size == n && pull.size == n && trend.size == n && residual.size == n &&
+            weights.size == sources.size);
     require(m > 0 && rows.size == m * nbytes && scales.rows == m && scales.size == m * blocks);
     const auto is_row = [m](int32_t source) { return 0 <= source && source < m; };
     if (!sources.size || !std::all_of(sources.data, sources.data + sources.size, is_row)) throw Refused{SOURCES, m};
@@ -72,14 +77,16 @@ void store_difference(const Run& run, Array<const float> x, Array<const float> s
 
 void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float> values, Bounds starts, Bounds stops,
                 Array<const float> weights, Maybe<const uint8_t> flips, double weight, double step, double gain,
-                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
-                Array<float> residual) {
-    const int64_t n = x.size, k = indices.size, count = weights.size;
+                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull,
+                Array<float> trend, Array<float> residual) {
+    const int64_t n = x.size;
+    const int64_t k = indices.size;
+    const int64_t count = weights.size;
     require(shared.size == n && pull.size == n && trend.size == n && residual.size == n);
     require(values.size == k && starts.size == count && stops.size == count);
     const auto factors = flips ? factors_of(flips) : std::array<float, ROTATED_BLOCK>{};
-    const float own = static_cast<float>(weight);
-    const Lookahead terms{nullptr, nullptr, 0, 0, nullptr, &own, 1,
+    const float own_weight = static_cast<float>(weight);
+    const Lookahead terms{nullptr, nullptr, 0, 0, nullptr, &own_weight, 1,
                           static_cast<float>(step), static_cast<float>(gain), static_cast<float>(in_model),
                           static_cast<float>(kept), x.data, shared.data, pull.data, trend.data, residual.data};
     for_ranges(run, n, [&](int64_t begin, int64_t end) {
@@ -94,10 +101,10 @@ void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float>
             alignas(64) float decoded[2][DECODED] = {};  // the node's own payload, and its neighbours' sum
             for (int64_t term = 0; term < count; ++term) {
                 float* const sum = decoded[term > 0];
-                const float times = weights.data[term];
+                const float term_weight = weights.data[term];
                 int64_t j = next[term];
                 for (; j < stop[term] && static_cast<uint64_t>(indices.data[j] - first) < length; ++j)
-                    sum[indices.data[j] - first] += times * values.data[j];
+                    sum[indices.data[j] - first] += term_weight * values.data[j];
                 next[term] = j;
             }
             if (flips)  // All nodes share the basis, so one rotation serves the whole sum.
@@ -108,7 +115,8 @@ void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float>
     });
 }
 
-void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out) {
+void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse,
+                   Array<float> out) {
     require(out.size == x.size && (inverse == 0 || inverse == 1));
     const auto factors = factors_of(flips);
     const int64_t whole = x.size - x.size % ROTATED_BLOCK;

@@ -23,21 +23,22 @@ int64_t encode_gaps(const Run&, Array<const int32_t> indices, Array<uint8_t> out
 void decode_gaps(const Run&, Array<const uint8_t> code, int64_t n, Array<int32_t> indices) {
     const int64_t k = indices.size;
     require(n >= 0);
-    int64_t last = -1, found = 0;
+    int64_t last = -1;
+    int64_t count = 0;
     for (int64_t i = 0; i < code.size;) {
         uint64_t gap = 0;
         for (int shift = 0;; shift += 7) {
             if (shift > 28) throw Refused{GAPS_LONG};
-            if (i == code.size) throw Refused{GAPS_END, found, k};
+            if (i == code.size) throw Refused{GAPS_END, count, k};
             const uint8_t byte = code.data[i++];
             gap |= static_cast<uint64_t>(byte & 0x7f) << shift;
             if (byte < 0x80) break;
         }
         last += static_cast<int64_t>(gap) + 1;
-        if (found == k || last >= n) throw Refused{GAPS_MANY, k, n};
-        indices.data[found++] = static_cast<int32_t>(last);
+        if (count == k || last >= n) throw Refused{GAPS_MANY, k, n};
+        indices.data[count++] = static_cast<int32_t>(last);
     }
-    if (found < k) throw Refused{GAPS_END, found, k};
+    if (count < k) throw Refused{GAPS_END, count, k};
 }
 
 void encode_mask(const Run&, Array<const int32_t> indices, Array<uint8_t> mask) {
@@ -53,14 +54,15 @@ void encode_mask(const Run&, Array<const int32_t> indices, Array<uint8_t> mask) 
 void decode_mask(const Run&, Array<const uint8_t> mask, int64_t n, Array<int32_t> indices) {
     const int64_t k = indices.size;
     require(n >= 0 && mask.size == n / 8 + (n % 8 != 0));
-    int64_t found = 0, last = -1;
+    int64_t count = 0;
+    int64_t last = -1;
     for (int64_t i = 0; i < mask.size; i += 8) {
         uint64_t word = 0;
         std::memcpy(&word, mask.data + i, static_cast<size_t>(std::min<int64_t>(mask.size - i, 8)));
-        for (; word; word &= word - 1, ++found) {
+        for (; word; word &= word - 1, ++count) {
             last = 8 * i + __builtin_ctzll(word);
-            if (found < k) indices.data[found] = static_cast<int32_t>(last);
+            if (count < k) indices.data[count] = static_cast<int32_t>(last);
         }
     }
-    if (found != k || last >= n) throw Refused{MASK_BITS, found, k, n};
+    if (count != k || last >= n) throw Refused{MASK_BITS, count, k, n};
 }

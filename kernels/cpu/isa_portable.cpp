@@ -39,15 +39,17 @@ inline Halves high_products(Halves x, Halves y) {
 }
 
 inline U first_halves(U x, U y) {
-    return U{(x[0] & 0xffff) | y[0] << 16, x[0] >> 16 | y[0] << 16, (x[1] & 0xffff) | y[0] << 16, x[1] >> 16 | y[0] << 16};
+    return U{(x[0] & 0xffff) | y[0] << 16, x[0] >> 16 | y[0] << 16,
+             (x[1] & 0xffff) | y[0] << 16, x[1] >> 16 | y[0] << 16};
 }
 inline U second_halves(U x, U y) { return first_halves(U{x[2], x[3]}, y); }
 
 inline Codes narrow(const I* x) {
     Codes bytes;
     for (int i = 0; i < 4; ++i) {
-        const I least = x[i] < -128 ? I{} - 128 : x[i], nearest = least > 127 ? I{} + 127 : least;
-        for (int j = 0; j < W; ++j) bytes[i * W + j] = static_cast<uint8_t>(nearest[j]);
+        const I at_least_min = x[i] < -128 ? I{} - 128 : x[i];
+        const I saturated = at_least_min > 127 ? I{} + 127 : at_least_min;
+        for (int j = 0; j < W; ++j) bytes[i * W + j] = static_cast<uint8_t>(saturated[j]);
     }
     return bytes;
 }

@@ -47,7 +47,9 @@ enum Refusal {
 };
 struct Refused {
     Refusal refusal;
-    int64_t a = 0, b = 0, c = 0;
+    int64_t a = 0;
+    int64_t b = 0;
+    int64_t c = 0;
 };
 
 // Rejects inconsistent arguments. Python then validates them again to produce a precise message.
@@ -90,8 +92,8 @@ void store_difference(const Run& run, Array<const float> x, Array<const float> s
                       Array<float> squares);
 void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float> values, Bounds starts, Bounds stops,
                 Array<const float> weights, Maybe<const uint8_t> flips, double weight, double step, double gain,
-                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
-                Array<float> residual);
+                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull,
+                Array<float> trend, Array<float> residual);
 void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out);
 void encode_rotated(const Run& run, Array<const float> x, Array<const uint8_t> flips, Array<float> sent,
                     Array<uint8_t> bits, Array<uint16_t> scales);

@@ -23,15 +23,17 @@ inline float sum_by_halves(const F (&x)[SIGN_VECTORS]) {
 // Returns the block's sign bits.
 [[gnu::always_inline]] inline uint64_t encode_block(const float* x, const float* shared, const float* residual,
                                                     float length, float* scale, float* square) {
-    F sizes[SIGN_VECTORS], squares[SIGN_VECTORS];
+    F magnitudes[SIGN_VECTORS], squares[SIGN_VECTORS];
     uint64_t word = 0;
 #pragma GCC unroll 16
     for (int k = 0; k < SIGN_VECTORS; ++k) {
-        const F d = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
-        sizes[k] = float_of(magnitude(d)), squares[k] = d * d;
-        word |= static_cast<uint64_t>(negative(d)) << k * W;
+        const F difference = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
+        magnitudes[k] = float_of(magnitude(difference));
+        squares[k] = difference * difference;
+        word |= static_cast<uint64_t>(negative(difference)) << k * W;
     }
-    *scale = sum_by_halves(sizes) / length, *square = sum_by_halves(squares);
+    *scale = sum_by_halves(magnitudes) / length;
+    *square = sum_by_halves(squares);
     return word;
 }
 
@@ -39,9 +41,14 @@ void encode_difference(const float* x, const float* shared, const float* residua
                        uint8_t* bits, float* scales, float* squares) {
     int64_t i = begin;
     for (; i + SIGN_BLOCK <= end; i += SIGN_BLOCK) {
-        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) prefetch(x + j), prefetch(shared + j), prefetch(residual + j);
+        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) {
+            prefetch(x + j);
+            prefetch(shared + j);
+            prefetch(residual + j);
+        }
         const int64_t block = i / SIGN_BLOCK;
-        const uint64_t word = encode_block(x + i, shared + i, residual + i, SIGN_BLOCK, scales + block, squares + block);
+        const uint64_t word =
+            encode_block(x + i, shared + i, residual + i, SIGN_BLOCK, scales + block, squares + block);
         __builtin_memcpy(bits + i / 8, &word, 8);
     }
     if (i == end) return;
@@ -49,7 +56,8 @@ void encode_difference(const float* x, const float* shared, const float* residua
     const float* const inputs[] = {x, shared, residual};
     for (int k = 0; k < 3; ++k) __builtin_memcpy(last[k], inputs[k] + i, 4 * (end - i));
     const int64_t block = i / SIGN_BLOCK;
-    const uint64_t word = encode_block(last[0], last[1], last[2], static_cast<float>(end - i), scales + block, squares + block);
+    const uint64_t word =
+        encode_block(last[0], last[1], last[2], static_cast<float>(end - i), scales + block, squares + block);
     __builtin_memcpy(bits + i / 8, &word, (end - i + 7) / 8);
 }
 
@@ -58,16 +66,22 @@ void encode_difference(const float* x, const float* shared, const float* residua
     F squares[SIGN_VECTORS];
 #pragma GCC unroll 16
     for (int k = 0; k < SIGN_VECTORS; ++k) {
-        const F d = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
-        store(residual + k * W, d), squares[k] = d * d;
+        const F difference = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
+        store(residual + k * W, difference);
+        squares[k] = difference * difference;
     }
     return sum_by_halves(squares);
 }
 
-void store_difference(const float* x, const float* shared, float* residual, int64_t begin, int64_t end, float* squares) {
+void store_difference(const float* x, const float* shared, float* residual, int64_t begin, int64_t end,
+                      float* squares) {
     int64_t i = begin;
     for (; i + SIGN_BLOCK <= end; i += SIGN_BLOCK) {
-        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) prefetch(x + j), prefetch(shared + j), prefetch(residual + j);
+        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) {
+            prefetch(x + j);
+            prefetch(shared + j);
+            prefetch(residual + j);
+        }
         squares[i / SIGN_BLOCK] = store_block(x + i, shared + i, residual + i);
     }
     if (i == end) return;
@@ -80,7 +94,9 @@ void store_difference(const float* x, const float* shared, float* residual, int6
 
 [[gnu::always_inline]] inline void store_mixed(const Lookahead& terms, int64_t i, F shared, F pull, F trend, F rest) {
     store(terms.x + i, shared + terms.step * pull + terms.gain * trend + terms.in_model * rest);
-    store(terms.shared + i, shared), store(terms.pull + i, pull), store(terms.trend + i, trend);
+    store(terms.shared + i, shared);
+    store(terms.pull + i, pull);
+    store(terms.trend + i, trend);
     store(terms.residual + i, terms.kept * rest);
 }
 
@@ -89,18 +105,24 @@ void store_difference(const float* x, const float* shared, float* residual, int6
 [[gnu::always_inline]] inline void mix_vectors(const Lookahead& terms, int64_t i, int64_t at, int64_t nbytes) {
     F rest[4], shared[4], pull[4], trend[4];
     for (int k = 0; k < 4; ++k) {
-        shared[k] = load(terms.shared + i + k * W), pull[k] = load(terms.pull + i + k * W);
+        shared[k] = load(terms.shared + i + k * W);
+        pull[k] = load(terms.pull + i + k * W);
         trend[k] = load(terms.trend + i + k * W) * 0.5f;
         rest[k] = (load(terms.residual + i + k * W) + load(terms.x + i + k * W)) - shared[k];
     }
     const auto take = [&](int64_t place, auto is_own) {
         const int64_t source = terms.sources[place];
-        const float weight = terms.weights[place], scale = terms.scales[source * terms.blocks + at / SIGN_BLOCK];
+        const float weight = terms.weights[place];
+        const float scale = terms.scales[source * terms.blocks + at / SIGN_BLOCK];
         uint64_t word = 0;
         __builtin_memcpy(&word, terms.rows + source * terms.nbytes + at / 8, nbytes);
         for (int k = 0; k < 4; ++k) {
-            const F sent = flipped(scale - F{}, static_cast<uint32_t>(word >> k * W)), weighted = weight * sent;
-            if (is_own) rest[k] -= sent, shared[k] += sent;
+            const F sent = flipped(scale - F{}, static_cast<uint32_t>(word >> k * W));
+            const F weighted = weight * sent;
+            if (is_own) {
+                rest[k] -= sent;
+                shared[k] += sent;
+            }
             pull[k] += is_own ? (weight - 1) * sent : weighted;
             trend[k] += weighted;
         }
@@ -126,7 +148,11 @@ template <typename Mix>
     float last[5][FOUR] = {};
     for (int k = 0; k < 5; ++k) __builtin_memcpy(last[k], buffers[k] + i, 4 * (end - i));
     Lookahead padded = terms;
-    padded.x = last[0], padded.shared = last[1], padded.pull = last[2], padded.trend = last[3], padded.residual = last[4];
+    padded.x = last[0];
+    padded.shared = last[1];
+    padded.pull = last[2];
+    padded.trend = last[3];
+    padded.residual = last[4];
     mix(padded, 0, i, end - i);
     for (int k = 0; k < 5; ++k) __builtin_memcpy(buffers[k] + i, last[k], 4 * (end - i));
 }
@@ -142,10 +168,14 @@ void mix_decoded(const Lookahead& given, const float* sent, const float* receive
     const float weight = given.weights[0];
     const auto mix = [=](const Lookahead& terms, int64_t i, int64_t at, int64_t) __attribute__((always_inline)) {
         for (int k = 0; k < 4; ++k) {
-            const int64_t j = i + k * W, from = at - begin + k * W;
-            const F own = load(sent + from), others = load(received + from);
-            store_mixed(terms, j, load(terms.shared + j) + own, load(terms.pull + j) + (weight - 1) * own + others,
-                        load(terms.trend + j) * 0.5f + weight * own + others, load(terms.residual + j) - own);
+            const int64_t j = i + k * W;
+            const int64_t from = at - begin + k * W;
+            const F own_update = load(sent + from);
+            const F neighbour_sum = load(received + from);
+            store_mixed(terms, j, load(terms.shared + j) + own_update,
+                        load(terms.pull + j) + (weight - 1) * own_update + neighbour_sum,
+                        load(terms.trend + j) * 0.5f + weight * own_update + neighbour_sum,
+                        load(terms.residual + j) - own_update);
         }
     };
     mix_range(given, begin, end, mix);

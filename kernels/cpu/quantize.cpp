@@ -21,7 +21,8 @@ void require_format(int64_t n, int64_t width, int64_t block, int64_t codes, int6
 // The same for m rows of nearest rounding. Returns the number of blocks in a row.
 int64_t require_rounded(int64_t n, int64_t width, int64_t m, int64_t codes, int64_t scales, int64_t key) {
     require(width >= 1 && width <= 8 && key >= 0 && key <= UINT32_MAX);
-    const int64_t size = rounding_block(width), blocks = (n + size - 1) / size;
+    const int64_t size = rounding_block(width);
+    const int64_t blocks = (n + size - 1) / size;
     require(m > 0 && codes == m * blocks * size / 8 * width && scales == m * blocks);
     return blocks;
 }
@@ -41,18 +42,18 @@ void add_quantize(const Run& run, Array<const float> g, Maybe<const float> e, Ma
         const int64_t stop = group_begin(n, size, threads, part + 1);
         for (int64_t begin = group_begin(n, size, threads, part); begin < stop; begin += size) {
             const int64_t end = std::min(begin + size, n);
-            uint32_t highest = 0;
+            uint32_t group_max = 0;
             for_blocks(begin, end, [&](int64_t i, int64_t length) {
-                highest = std::max(highest, blocks.add(g.from(i), e.from(i), c ? c.from(i) : total, length));
+                group_max = std::max(group_max, blocks.add(g.from(i), e.from(i), c ? c.from(i) : total, length));
             });
-            largest = std::max(largest, highest);
+            largest = std::max(largest, group_max);
             if (largest >= INFINITE) break;
-            scales.data[begin / size] = magnitude_of(highest);
+            scales.data[begin / size] = magnitude_of(group_max);
             for_blocks(begin, end, [&](int64_t i, int64_t length) {
                 // Without c, `total` holds only the last block of a longer group, so recompute g + e.
                 if (!c && end - begin > BLOCK) blocks.add(g.from(i), e.from(i), total, length);
                 const int64_t next = i + length;
-                blocks.quantize(c ? c.from(i) : total, length, i, static_cast<int>(width), magnitude_of(highest),
+                blocks.quantize(c ? c.from(i) : total, length, i, static_cast<int>(width), magnitude_of(group_max),
                                 key, codes.from(i / 8 * width), g.from(next), e ? e.from(next) : g.from(next));
             });
         }
@@ -101,7 +102,8 @@ void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, May
     require_rounded(n, width, 1, codes.size, scales.size, key);
     const int32_t threads = run.threads(n);
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
-        const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
+        const int64_t begin = part_begin(n, threads, part);
+        const int64_t end = part_begin(n, threads, part + 1);
         return run.blocks.round_nearest(g.from(begin), e.from(begin), residual.from(begin), end - begin,
                                         static_cast<int>(width), adaptive != 0, static_cast<uint32_t>(key),
                                         codes.from(begin / 8 * width), scales.from(begin / rounding_block(width)));
@@ -112,14 +114,16 @@ void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, May
 void sum_rounded(const Run& run, Array<const uint8_t, 2> rows, Array<const uint16_t, 2> scales,
                  Maybe<const float> shares, int64_t width, double factor, Maybe<const float> base, double weight,
                  Array<float> out, int64_t key) {
-    const int64_t n = out.size, m = rows.rows;
+    const int64_t n = out.size;
+    const int64_t m = rows.rows;
     require(scales.rows == m && shares.fits(m) && base.fits(n));
     const int64_t blocks = require_rounded(n, width, m, rows.size, scales.size, key);
     const RoundedTerms terms{rows.data, scales.data, shares.data, m, blocks, static_cast<int>(width),
                              static_cast<uint32_t>(key), static_cast<float>(factor), static_cast<float>(weight)};
     const int32_t threads = run.threads(n);
     for_parts(threads, [&](int32_t part) {
-        const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
+        const int64_t begin = part_begin(n, threads, part);
+        const int64_t end = part_begin(n, threads, part + 1);
         run.blocks.sum_rounded(terms, begin, end - begin, base.from(begin), out.from(begin),
                                run.streams(n) && base.data != out.data);
     });

@@ -50,20 +50,20 @@ struct Quantizer {
         const U random[2] = {drawn(pairs, k0, k1), drawn(pairs + W, k0, k1)};
         // With 0x4300 as the upper half, 16 random bits form the float 128 + bits / 2^16.
         const U exponent = U{} + 0x43004300u;
-        F v[4], size[4];
+        F values[4], size[4];
         I q[4];
         // Each step runs on all four vectors, so that consecutive instructions are independent.
-        for (int i = 0; i < 4; ++i) v[i] = load(x + i * W);
+        for (int i = 0; i < 4; ++i) values[i] = load(x + i * W);
         for (int i = 0; i < 4; i += 2) {
             size[i] = (F)first_halves(random[i / 2], exponent) - (128 - 0x1p-17f);
             size[i + 1] = (F)second_halves(random[i / 2], exponent) - (128 - 0x1p-17f);
         }
-        for (int i = 0; i < 4; ++i) size[i] = float_of(magnitude(v[i])) * inverse + size[i];
+        for (int i = 0; i < 4; ++i) size[i] = float_of(magnitude(values[i])) * inverse + size[i];
         for (int i = 0; i < 4; ++i) size[i] = size[i] < levels ? size[i] : levels;
         for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(size[i], I);  // truncation is floor here
         for (int i = 0; i < 4; ++i) size[i] = __builtin_convertvector(q[i], F) * unit;
-        for (int i = 0; i < 4; ++i) store(x + i * W, v[i] - with_sign(size[i], v[i]));
-        return signed_codes(narrow(q), v, width);
+        for (int i = 0; i < 4; ++i) store(x + i * W, values[i] - with_sign(size[i], values[i]));
+        return signed_codes(narrow(q), values, width);
     }
 };
 
@@ -125,9 +125,9 @@ void quantize_in(Quantizer quantizer, float* x, int64_t n, uint64_t pair, uint8_
 void quantize(float* x, int64_t n, int64_t first, int width, float scale, uint64_t key, uint8_t* codes,
               const float* next_g, const float* next_e) {
     const float levels = static_cast<float>((1 << (width - 1)) - 1);
-    const float exact = levels / scale;  // infinite if the scale is 0 or tiny
+    const float inverse = levels / scale;  // infinite if the scale is 0 or tiny
     const uint64_t pair = static_cast<uint64_t>(first) / 2;
-    const Quantizer quantizer{F{} + (exact < __FLT_MAX__ ? exact : __FLT_MAX__), F{} + levels,
+    const Quantizer quantizer{F{} + (inverse < __FLT_MAX__ ? inverse : __FLT_MAX__), F{} + levels,
                               F{} + scale / levels, width,
                               static_cast<uint32_t>(key) + static_cast<uint32_t>(pair >> 32) * 0x9e3779b9u,
                               static_cast<uint32_t>(key >> 32)};
@@ -146,7 +146,8 @@ struct Places {
     Places(int first, int width) {
         for (int i = 0; i < W; ++i) {
             const int at = (first + i) * width;
-            bytes[4 * i] = static_cast<uint8_t>(at / 8), bytes[4 * i + 1] = static_cast<uint8_t>(at / 8 + 1);
+            bytes[4 * i] = static_cast<uint8_t>(at / 8);
+            bytes[4 * i + 1] = static_cast<uint8_t>(at / 8 + 1);
             bytes[4 * i + 2] = bytes[4 * i + 3] = 0x80;
             bits[i] = static_cast<uint32_t>(at % 8);
         }

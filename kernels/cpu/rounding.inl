@@ -19,7 +19,9 @@ struct Factors {
         constexpr uint32_t FLIPS[] = {0x5A3C96E1, 0xC4F0279B, 0x1DB8E653, 0x8E71A3CD,
                                       0x63D52B8A, 0xB92C7416, 0x2F49D0B7, 0xE6835D2C};
         for (int i = 0; i < ROTATED_BLOCK; i += W) {
-            const uint32_t fixed = FLIPS[i / 32], product = key * fixed, mixed = (product ^ product >> 16) * FLIPS[0];
+            const uint32_t fixed = FLIPS[i / 32];
+            const uint32_t product = key * fixed;
+            const uint32_t mixed = (product ^ product >> 16) * FLIPS[0];
             of[i / W] = flipped(F{} + 0.0625f, (fixed ^ mixed ^ mixed >> 16) >> i % 32);
         }
     }
@@ -57,6 +59,7 @@ inline Vector exchanged(Vector x, int distance) {
 
 inline I plus(I a, I b) { return a + b; }
 
+// Reduces all lanes of x to one value with `combine`.
 template <I (*combine)(I, I)>
 inline int32_t across_lanes(I x) {
 #pragma GCC unroll 4
@@ -77,21 +80,24 @@ inline uint32_t top_of(const F (&x)[count]) {
 template <int done = 1, int count = VECTORS, int first = 0, typename Input>
 [[gnu::always_inline]] inline void hadamard(F* x, const Input& input) {
     if constexpr (count == 1) {
-        F one = input(first);
+        F vector = input(first);
 #pragma GCC unroll 4
         for (int distance = done; distance < W; distance *= 2) {
+            // Of two lanes `distance` apart, the lower gets lower + upper, and the upper gets lower - upper.
             const F signs = (lane_numbers() & distance) != 0 ? F{} - 1 : F{} + 1;
-            one = multiply_add(one, signs, exchanged(one, distance));
+            vector = multiply_add(vector, signs, exchanged(vector, distance));
         }
-        x[first] = one;
+        x[first] = vector;
     } else {
         hadamard<done, count / 2, first>(x, input);
         hadamard<done, count / 2, first + count / 2>(x, input);
         if (count * W <= done) return;
 #pragma GCC unroll 32
         for (int i = first; i < first + count / 2; ++i) {
-            const F low = x[i], high = x[i + count / 2];
-            x[i] = low + high, x[i + count / 2] = low - high;
+            const F low = x[i];
+            const F high = x[i + count / 2];
+            x[i] = low + high;
+            x[i + count / 2] = low - high;
         }
     }
 }
@@ -123,7 +129,8 @@ inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
         __builtin_memcpy(codes, &ordered, sizeof ordered);
     } else if (width == 2) {
         typedef uint8_t Quarters __attribute__((vector_size(W)));
-        const Shorts spaced = (Shorts)pack_fours(bytes), pairs = (spaced | spaced >> 2) & 0x0f0f;
+        const Shorts spaced = (Shorts)pack_fours(bytes);
+        const Shorts pairs = (spaced | spaced >> 2) & 0x0f0f;
         const Quarters packed = __builtin_convertvector(pairs | pairs >> 4, Quarters);
         __builtin_memcpy(codes, &packed, sizeof packed);
     } else
@@ -145,7 +152,8 @@ inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
     for (int first = 0; first < count; first += 4) {
         F* const turn = x + first;
         I q[4];
-        for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(turn[i] * inverse + with_sign(F{} + 0.5f, turn[i]), I);
+        for (int i = 0; i < 4; ++i)
+            q[i] = __builtin_convertvector(turn[i] * inverse + with_sign(F{} + 0.5f, turn[i]), I);
         const Signed levels = (Signed)narrow(q);
         write_codes((Codes)(levels < 0 ? -levels : levels), turn, width, codes + first * W / 8 * width);
         for (int i = 0; i < 4; ++i) turn[i] = __builtin_convertvector(q[i], F) * scale;
@@ -165,29 +173,36 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
     constexpr int count = VECTORS;
     const uint32_t top = top_of(x);
     if (top >= ROUNDING_LIMIT) return top;
-    I q[count] = {};
+    I levels[count] = {};  // in each lane, 0 for the magnitude `scale` and 1 for three times that
     float scale = 0;
     if (top >= LEAST_SENT) {
+        // With magnitudes as integers up to 2047, the sums are exact, and so do not depend on W.
         const float inverse = 2047 / float_of(top);
-        I t[count], squares{}, dot{}, outer{};
+        I sizes[count];
+        I squares{};
+        I dot{};
+        I outer_count{};
         for (int i = 0; i < count; ++i) {
-            t[i] = __builtin_convertvector(float_of(magnitude(x[i])) * inverse + 0.5f, I);
-            squares += t[i] * t[i];
+            sizes[i] = __builtin_convertvector(float_of(magnitude(x[i])) * inverse + 0.5f, I);
+            squares += sizes[i] * sizes[i];
         }
-        const int32_t sum = across_lanes<plus>(squares), bar = (sum + ROTATED_BLOCK - 1) / ROTATED_BLOCK;
+        const int32_t sum_of_squares = across_lanes<plus>(squares);
+        const int32_t mean_square = (sum_of_squares + ROTATED_BLOCK - 1) / ROTATED_BLOCK;
         for (int i = 0; i < count; ++i) {
-            const I reaches = t[i] * t[i] >= bar;
-            q[i] = reaches & 1;
-            dot += t[i] + (reaches & (t[i] + t[i])), outer += q[i];
+            const I reaches = sizes[i] * sizes[i] >= mean_square;
+            levels[i] = reaches & 1;
+            dot += sizes[i] + (reaches & (sizes[i] + sizes[i]));
+            outer_count += levels[i];
         }
-        const float along = static_cast<float>(across_lanes<plus>(dot));
-        const float unbiased = static_cast<float>(sum) / along;
-        const float cap = 1.5f * (along / static_cast<float>(ROTATED_BLOCK + 8 * across_lanes<plus>(outer)));
+        const float dot_product = static_cast<float>(across_lanes<plus>(dot));
+        const float unbiased = static_cast<float>(sum_of_squares) / dot_product;
+        const float cap =
+            1.5f * (dot_product / static_cast<float>(ROTATED_BLOCK + 8 * across_lanes<plus>(outer_count)));
         scale = float_of((bits_of((unbiased < cap ? unbiased : cap) * (float_of(top) / 2047)) + 0x8000) & ~0xffffu);
     }
     *scale_bits = static_cast<uint16_t>(bits_of(scale) >> 16);
-    for (int i = 0; i < count; i += 4) write_codes(narrow(q + i), x + i, 2, codes + i * W / 4);
-    for (int i = 0; i < count; ++i) x[i] = with_sign(q[i] != 0 ? F{} + 3 * scale : F{} + scale, x[i]) + 0.0f;
+    for (int i = 0; i < count; i += 4) write_codes(narrow(levels + i), x + i, 2, codes + i * W / 4);
+    for (int i = 0; i < count; ++i) x[i] = with_sign(levels[i] != 0 ? F{} + 3 * scale : F{} + scale, x[i]) + 0.0f;
     return top;
 }
 
@@ -225,23 +240,27 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
 uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
                        uint32_t key, uint8_t* codes, uint16_t* scales) {
     const Factors factors(key);
-    const auto signs = e ? encode_rotated_signs<true> : encode_rotated_signs<false>;
-    const auto whole = [&](auto... given) {
-        return width == 1               ? signs(given..., factors)
+    const auto encode_signs = e ? encode_rotated_signs<true> : encode_rotated_signs<false>;
+    const auto encode_whole = [&](auto... given) {
+        return width == 1               ? encode_signs(given..., factors)
                : width == 2             ? round_whole<ROTATED_BLOCK, 2>(given..., factors)
                : width == 4 && adaptive ? round_adaptive<4>(given...)
                : width == 4             ? round_whole<NEAREST_BLOCK, 4>(given..., factors)
                : width == 8 && adaptive ? round_adaptive<8>(given...)
                                         : round_whole<NEAREST_BLOCK, 0>(given..., factors);
     };
-    const int64_t size = rounding_block(width), rest = n % size, done = n - rest;
-    const uint32_t top = whole(g, e, residual, done, width, codes, scales);
+    const int64_t size = rounding_block(width);
+    const int64_t rest = n % size;
+    const int64_t done = n - rest;
+    const uint32_t top = encode_whole(g, e, residual, done, width, codes, scales);
     if (!rest || top >= ROUNDING_LIMIT) return top;
+
+    // Pad the last block with zeros.
     float last[ROTATED_BLOCK] = {}, last_e[ROTATED_BLOCK] = {};
     __builtin_memcpy(last, g + done, rest * 4);
     if (e) __builtin_memcpy(last_e, e + done, rest * 4);
     const uint32_t last_top =
-        whole(last, e ? last_e : nullptr, last, size, width, codes + done / 8 * width, scales + done / size);
+        encode_whole(last, e ? last_e : nullptr, last, size, width, codes + done / 8 * width, scales + done / size);
     if (residual) __builtin_memcpy(residual + done, last, rest * 4);
     return last_top > top ? last_top : top;
 }
@@ -326,16 +345,18 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
 }
 
 void sum_rounded(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out, bool streams) {
-    const auto whole = terms.width == 1   ? sum_rotated_signs
-                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK, 2>
-                       : terms.width == 4 ? sum_whole<NEAREST_BLOCK, 4>
-                                          : sum_whole<NEAREST_BLOCK, 0>;
-    const int64_t size = rounding_block(terms.width), rest = n % size, done = n - rest;
-    whole(terms, first, done, base, out, streams);
+    const auto sum_blocks = terms.width == 1   ? sum_rotated_signs
+                            : terms.width == 2 ? sum_whole<ROTATED_BLOCK, 2>
+                            : terms.width == 4 ? sum_whole<NEAREST_BLOCK, 4>
+                                               : sum_whole<NEAREST_BLOCK, 0>;
+    const int64_t size = rounding_block(terms.width);
+    const int64_t rest = n % size;
+    const int64_t done = n - rest;
+    sum_blocks(terms, first, done, base, out, streams);
     if (!rest) return;
     float last[ROTATED_BLOCK] = {};
     if (base) __builtin_memcpy(last, base + done, rest * 4);
-    whole(terms, first + done, size, base ? last : nullptr, last, false);
+    sum_blocks(terms, first + done, size, base ? last : nullptr, last, false);
     __builtin_memcpy(out + done, last, rest * 4);
 }
 

@@ -17,14 +17,16 @@ class ShortRow {
   public:
     ShortRow(Array<T> row, Array<T, 2> slots, double keep, const std::vector<double>& takes)
         : row_(row), slots_(slots), keep_(static_cast<T>(keep)), takes_(takes.begin(), takes.end()) {
-        require(row.size > 0 && slots.size == slots.rows * row.size && takes_.size() == static_cast<size_t>(slots.rows));
+        require(row.size > 0 && slots.size == slots.rows * row.size &&
+                takes_.size() == static_cast<size_t>(slots.rows));
     }
 
     bool ready() {
         // Only NaN and infinity have all exponent bits set.
         using Bits = std::conditional_t<sizeof(T) == 4, uint32_t, uint64_t>;
         const T infinite = std::numeric_limits<T>::infinity();
-        Bits exponent, non_finite = 0;  // not a bool, which would make the loop four times slower
+        Bits exponent;
+        Bits non_finite = 0;  // not a bool, which would make the loop four times slower
         std::memcpy(&exponent, &infinite, sizeof exponent);
         for (int64_t i = 0; i < row_.size; ++i) {
             Bits bits;
@@ -45,6 +47,7 @@ class ShortRow {
             for (int64_t i = 0; i < length; ++i) sum[i] = row[begin + i] * keep_;
             for (int64_t j = 0; j < slots_.rows; ++j) {
                 const T* const slot = slots_.data + j * row_.size;
+                // A slot that still starts with the NaN from ready() has received nothing. The row replaces it.
                 const T* const from = (slot[0] != slot[0] ? row : slot) + begin;
                 const T take = takes_[j];
                 for (int64_t i = 0; i < length; ++i) sum[i] += from[i] * take;

@@ -64,7 +64,8 @@ class Sums {
     bool means(float* scales) const {
         bool finite = true;
         for (int64_t s = 0; s < segments_.count; ++s) {
-            const int64_t begin = segments_.at[s], end = segments_.at[s + 1];
+            const int64_t begin = segments_.at[s];
+            const int64_t end = segments_.at[s + 1];
             double sum = 0;
             for (int64_t block = begin / BLOCK; block * BLOCK < end; ++block) sum += sums_[block + s];
             scales[s] = end > begin ? static_cast<float>(sum / static_cast<double>(end - begin)) : 0;
@@ -95,9 +96,13 @@ void encode(const Run& run, Array<const float> g, const SignTerms* all, Maybe<co
                        uint8_t* const to = i % 8 ? &byte : bits.from(i / 8);
                        double sum = 0;
                        const float scale = e ? e_scales.data[segment] : 0;
-                       SignTerms here = all ? *all : SignTerms{};
-                       if (all) here.bits += i / 8, here.skip = i % 8, here.steps += segment;
-                       const SignTerms* const terms = all ? &here : nullptr;
+                       SignTerms piece_terms = all ? *all : SignTerms{};
+                       if (all) {
+                           piece_terms.bits += i / 8;
+                           piece_terms.skip = i % 8;
+                           piece_terms.steps += segment;
+                       }
+                       const SignTerms* const terms = all ? &piece_terms : nullptr;
                        run.blocks.sign(g.from(i), terms, e.from(i), scale, c.from(i), length, to, &sum, streams);
                        if (!std::isfinite(sum)) sum = large_sum(g.from(i), terms, e.from(i), scale, c.from(i), length);
                        if (i % 8) bits.data[i / 8] |= static_cast<uint8_t>(byte << (i % 8));
@@ -169,7 +174,8 @@ void write_signs(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array
 
 // Bit-sliced counters: plane p holds bit p of 64 counts, so that a row is added to all 64 at once.
 void majority(const Run& run, Array<const uint8_t, 2> rows, Array<uint8_t> out) {
-    const int64_t m = rows.rows, nbytes = out.size;
+    const int64_t m = rows.rows;
+    const int64_t nbytes = out.size;
     require(m > 0 && rows.size == m * nbytes);
     const int32_t threads = run.threads(rows.size);
     const int planes = 64 - __builtin_clzll(static_cast<uint64_t>(m));
@@ -190,13 +196,14 @@ void majority(const Run& run, Array<const uint8_t, 2> rows, Array<uint8_t> out) 
                                }
                            }
                            // count > half, from the highest bit down.
-                           uint64_t more = 0, same = ~uint64_t{0};
+                           uint64_t greater = 0;
+                           uint64_t equal_so_far = ~uint64_t{0};
                            for (int p = planes - 1; p >= 0; --p) {
                                const uint64_t bit = half >> p & 1 ? ~uint64_t{0} : 0;
-                               more |= same & plane[p] & ~bit;
-                               same &= ~(plane[p] ^ bit);
+                               greater |= equal_so_far & plane[p] & ~bit;
+                               equal_so_far &= ~(plane[p] ^ bit);
                            }
-                           std::memcpy(out.from(at), &more, width);
+                           std::memcpy(out.from(at), &greater, width);
                        }
                    });
     });

@@ -9,22 +9,23 @@
 // Validates all indices and values before it adds anything.
 void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> value, double weight,
                  Array<float> to) {
-    const int64_t k = index.size, n = to.size;
+    const int64_t k = index.size;
+    const int64_t n = to.size;
     require(value.size == k);
     const int32_t threads = run.threads(k);
     const int32_t* const indices = index.data;
     const float* const values = value.data;
     float* const out = to.data;
-    const float times = static_cast<float>(weight);
+    const float float_weight = static_cast<float>(weight);
     std::vector<uint8_t> bad_index(threads, 0), bad_value(threads, 0);
     for_parts(threads, [&](int32_t part) {
-        bool order = true, finite = true;
+        bool indices_valid = true, finite = true;
         const int64_t end = part_begin(k, threads, part + 1);
         for (int64_t j = part_begin(k, threads, part); j < end; ++j) {
-            order &= indices[j] > (j ? indices[j - 1] : -1) && indices[j] < n;
+            indices_valid &= indices[j] > (j ? indices[j - 1] : -1) && indices[j] < n;
             finite &= std::isfinite(values[j]);
         }
-        bad_index[part] = !order;
+        bad_index[part] = !indices_valid;
         bad_value[part] = !finite;
     });
     for (int32_t part = 0; part < threads; ++part)
@@ -36,14 +37,16 @@ void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> 
         const int64_t end = part_begin(k, threads, part + 1);
         for (int64_t j = part_begin(k, threads, part); j < end; ++j) {
             if (j + ahead < end) __builtin_prefetch(out + indices[j + ahead], 1);
-            out[indices[j]] += times * values[j];
+            out[indices[j]] += float_weight * values[j];
         }
     });
 }
 
 void write_sparse(const Run& run, Array<const int32_t> index, Array<const float> value, Bounds starts,
                   Array<float> out) {
-    const int64_t k = index.size, n = out.size, terms = starts.size - 1;
+    const int64_t k = index.size;
+    const int64_t n = out.size;
+    const int64_t terms = starts.size - 1;
     require(value.size == k);
     const int32_t* const indices = index.data;
     const int64_t* const at = starts.data;
@@ -74,22 +77,35 @@ void write_sparse(const Run& run, Array<const int32_t> index, Array<const float>
 
 int64_t merge_add(const Run&, Array<const int32_t> a_index, Array<const float> a_value, Array<const int32_t> b_index,
                   Array<const float> b_value, Array<int32_t> index, Array<float> value) {
-    const int64_t a = a_index.size, b = b_index.size;
+    const int64_t a = a_index.size;
+    const int64_t b = b_index.size;
     require(a_value.size == a && b_value.size == b && index.size == a + b && value.size == a + b);
-    const int32_t *const a_indices = a_index.data, *const b_indices = b_index.data;
-    const float *const a_values = a_value.data, *const b_values = b_value.data;
+    const int32_t* const a_indices = a_index.data;
+    const int32_t* const b_indices = b_index.data;
+    const float* const a_values = a_value.data;
+    const float* const b_values = b_value.data;
     int32_t* const indices = index.data;
     float* const values = value.data;
-    int64_t i = 0, j = 0, k = 0;
+    int64_t i = 0;
+    int64_t j = 0;
+    int64_t k = 0;
     while (i < a && j < b) {
-        const int32_t left = a_indices[i], right = b_indices[j];
-        const bool first = left <= right, second = right <= left;
-        indices[k] = first ? left : right;
-        values[k++] = first && second ? a_values[i] + b_values[j] : first ? a_values[i] : b_values[j];
-        i += first;
-        j += second;
+        const int32_t left = a_indices[i];
+        const int32_t right = b_indices[j];
+        const bool takes_a = left <= right;
+        const bool takes_b = right <= left;
+        indices[k] = takes_a ? left : right;
+        values[k++] = takes_a && takes_b ? a_values[i] + b_values[j] : takes_a ? a_values[i] : b_values[j];
+        i += takes_a;
+        j += takes_b;
     }
-    for (; i < a; ++i, ++k) indices[k] = a_indices[i], values[k] = a_values[i];
-    for (; j < b; ++j, ++k) indices[k] = b_indices[j], values[k] = b_values[j];
+    for (; i < a; ++i, ++k) {
+        indices[k] = a_indices[i];
+        values[k] = a_values[i];
+    }
+    for (; j < b; ++j, ++k) {
+        indices[k] = b_indices[j];
+        values[k] = b_values[j];
+    }
     return k;
 }

@@ -16,7 +16,8 @@ int64_t add_threshold(const Run& run, Array<const float> g, Maybe<const float> e
     const bool streams = run.streams(n) && c.data != g.data;
     std::vector<Found> parts(threads);
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
-        const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
+        const int64_t begin = part_begin(n, threads, part);
+        const int64_t end = part_begin(n, threads, part + 1);
         Found found{indices.from(begin), values.from(begin), 0, end - begin};
         uint32_t largest = 0;
         for_blocks(begin, end, [&](int64_t i, int64_t length) {

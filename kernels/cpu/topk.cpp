@@ -83,14 +83,17 @@ class TopK {
         for_parts(threads_, [&](int32_t part) {
             const int64_t last = size * (part + 1) / threads_;
             for (int64_t j = size * part / threads_; j < last; ++j) {
-                const uint64_t begin = j * stride >> 32, end = (j + 1) * stride >> 32;
+                const uint64_t begin = j * stride >> 32;
+                const uint64_t end = (j + 1) * stride >> 32;
                 const uint64_t random = (j + 1) * 0x9e3779b97f4a7c15u >> 32;
                 keys[j] = key_of(source_.at(static_cast<int64_t>(begin + (random * (end - begin) >> 32))));
             }
         });
         const double rank = static_cast<double>(k_) * size / n_;
         const int64_t slack = size == n_ ? 1 : static_cast<int64_t>(4 * std::sqrt(rank)) + 4;
-        const int64_t place = static_cast<int64_t>(rank), low = place + slack, high = place - slack;
+        const int64_t place = static_cast<int64_t>(rank);
+        const int64_t low = place + slack;
+        const int64_t high = place - slack;
         // The places fall, so each search needs only the keys up to the last one's result.
         const auto quantile = [&](int64_t at) {
             std::nth_element(keys.begin(), keys.begin() + at, keys.end(), std::greater<uint32_t>());
@@ -108,14 +111,16 @@ class TopK {
         const uint32_t top = largest_of_parts(threads_, [&](int32_t part) {
             Found found = found_[part];
             found.count = 0;
-            uint32_t lower = guess.lower, highest = 0;
-            int times = 0;
+            uint32_t lower = guess.lower;
+            uint32_t highest = 0;
+            int prunes = 0;
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
                            if (found.count + length > found.room && lower < MAGNITUDE) {
-                               if (++times > MAX_PRUNES) full = true;
+                               if (++prunes > MAX_PRUNES) full = true;
                                // After giving up, the pass still writes c but collects nothing more.
-                               lower = times > MAX_PRUNES ? MAGNITUDE : std::min(prune(found, guess), MAGNITUDE - 1) + 1;
+                               lower = prunes > MAX_PRUNES ? MAGNITUDE
+                                                           : std::min(prune(found, guess), MAGNITUDE - 1) + 1;
                            }
                            highest = std::max(
                                highest, blocks_.select(source_.g + i, source_.e_from(i), c_ ? c_ + i : nullptr,
@@ -132,7 +137,8 @@ class TopK {
     // Prunes a list to its k largest magnitudes, ties by lower index, and returns the smallest of them.
     uint32_t prune(Found& found, const Guess& guess) const {
         const uint32_t bar = kth_of(&found, 1, guess);
-        int64_t ties = k_, kept = 0;
+        int64_t ties = k_;
+        int64_t kept = 0;
         for (int64_t j = 0; j < found.count; ++j) ties -= key_of(found.values[j]) > bar;
         for (int64_t j = 0; j < found.count; ++j) {
             const float value = found.values[j];
@@ -167,12 +173,12 @@ class TopK {
         std::vector<int64_t> above(threads_, 0), equal(threads_, 0);
         for_parts(threads_, [&](int32_t part) {
             const Found& found = found_[part];
-            int64_t more = 0, same = 0;
+            int64_t part_above = 0, part_equal = 0;
             for_blocks(0, found.count, [&](int64_t j, int64_t length) {
-                blocks_.count(found.values + j, nullptr, length, bar, &more, &same);
+                blocks_.count(found.values + j, nullptr, length, bar, &part_above, &part_equal);
             });
-            above[part] = more;
-            equal[part] = same;
+            above[part] = part_above;
+            equal[part] = part_equal;
         });
         emit(bar, above, equal, [&](int32_t part, Output& output) {
             const Found& found = found_[part];
@@ -195,16 +201,22 @@ class TopK {
         std::vector<uint32_t> counts(count << BITS, 0);
         for_parts(count, [&](int32_t part) {
             const Found found = lists[part];
-            uint32_t* const own = counts.data() + (part << BITS);
-            for (int64_t j = 0; j < found.count; ++j) ++own[bin_of(found.values[j])];
+            uint32_t* const part_counts = counts.data() + (part << BITS);
+            for (int64_t j = 0; j < found.count; ++j) ++part_counts[bin_of(found.values[j])];
         });
-        int64_t k = k_, inside = 0;
+
+        // Walk down from the highest bin to the one with the k-th magnitude. k becomes the rank within that bin.
+        int64_t k = k_;
+        int64_t in_bin = 0;
         uint32_t bin = LAST + 1;
-        while (k > inside) {
-            k -= inside, inside = 0, --bin;
-            for (int32_t part = 0; part < count; ++part) inside += counts[(part << BITS) + bin];
+        while (k > in_bin) {
+            k -= in_bin;
+            in_bin = 0;
+            --bin;
+            for (int32_t part = 0; part < count; ++part) in_bin += counts[(part << BITS) + bin];
         }
-        std::vector<uint32_t> keys(inside);
+
+        std::vector<uint32_t> keys(in_bin);
         for_parts(count, [&](int32_t part) {
             const Found found = lists[part];
             uint32_t* next = keys.data();
@@ -220,23 +232,23 @@ class TopK {
     uint32_t sweep(uint32_t bar) {
         std::vector<int64_t> above(threads_, 0), equal(threads_, 0);
         for_parts(threads_, [&](int32_t part) {
-            int64_t more = 0, same = 0;
+            int64_t part_above = 0, part_equal = 0;
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
-                           blocks_.count(source_.g + i, source_.e_from(i), length, bar, &more, &same);
+                           blocks_.count(source_.g + i, source_.e_from(i), length, bar, &part_above, &part_equal);
                        });
-            above[part] = more;
-            equal[part] = same;
+            above[part] = part_above;
+            equal[part] = part_equal;
         });
         emit(bar, above, equal, [&](int32_t part, Output& output) {
-            int32_t at[BLOCK];
-            float value[BLOCK];
+            int32_t block_indices[BLOCK];
+            float block_values[BLOCK];
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
-                           Found found{at, value, 0, BLOCK};
+                           Found found{block_indices, block_values, 0, BLOCK};
                            blocks_.select(source_.g + i, source_.e_from(i), nullptr, length, i,
                                           bar + (output.ties == 0), INFINITE, &found, false);
-                           take(at, value, found.count, INFINITE, output);
+                           take(block_indices, block_values, found.count, INFINITE, output);
                        });
         });
         return bar;
@@ -271,11 +283,11 @@ class TopK {
             }
         });
         for (int64_t bin = bins - 1;; --bin) {
-            int64_t here = 0;
+            int64_t in_bin = 0;
             for (const auto& count : counts)
-                for (int j = 0; j < 4; ++j) here += count[j * bins + bin];
-            if (*wanted <= here || bin == 0) return static_cast<uint32_t>(bin);
-            *wanted -= here;
+                for (int j = 0; j < 4; ++j) in_bin += count[j * bins + bin];
+            if (*wanted <= in_bin || bin == 0) return static_cast<uint32_t>(bin);
+            *wanted -= in_bin;
         }
     }
 
@@ -284,17 +296,18 @@ class TopK {
     template <typename Each>
     void emit(uint32_t bar, const std::vector<int64_t>& above, const std::vector<int64_t>& equal,
               const Each& each) {
-        std::vector<int64_t> place(threads_), ties(threads_);
-        int64_t left = k_, next = 0;
-        for (const int64_t count : above) left -= count;
+        std::vector<int64_t> offsets(threads_), ties(threads_);
+        int64_t ties_left = k_;
+        int64_t next = 0;
+        for (const int64_t count : above) ties_left -= count;
         for (int32_t part = 0; part < threads_; ++part) {
-            ties[part] = std::min(left, equal[part]);
-            left -= ties[part];
-            place[part] = next;
+            ties[part] = std::min(ties_left, equal[part]);
+            ties_left -= ties[part];
+            offsets[part] = next;
             next += above[part] + ties[part];
         }
         for_parts(threads_, [&](int32_t part) {
-            Output output{bar, place[part], place[part] + above[part] + ties[part], ties[part]};
+            Output output{bar, offsets[part], offsets[part] + above[part] + ties[part], ties[part]};
             each(part, output);
         });
     }
@@ -305,21 +318,27 @@ class TopK {
         float* const to_values = values_;
         auto [bar, to, end, ties] = output;
         int32_t wrong[BLOCK];  // the candidates whose element of c must be corrected, complemented if selected
-        int64_t wrongs = 0;
+        int64_t wrong_count = 0;
         // Branch-free: an entry that is not needed is overwritten by the next one.
         for (int32_t j = 0; j < count; ++j) {
             const uint32_t key = key_of(values[j]);
-            const bool tied = (key == bar) & (ties > 0), taken = (key > bar) | tied;
+            const bool tied = (key == bar) & (ties > 0);
+            const bool taken = (key > bar) | tied;
             ties -= tied;
-            if (to < end) to_indices[to] = indices[j], to_values[to] = values[j];
+            if (to < end) {
+                to_indices[to] = indices[j];
+                to_values[to] = values[j];
+            }
             to += taken;
-            wrong[wrongs] = j ^ -static_cast<int32_t>(taken);
-            wrongs += taken != (key >= cleared);
+            wrong[wrong_count] = j ^ -static_cast<int32_t>(taken);
+            wrong_count += taken != (key >= cleared);
         }
-        output.to = to, output.ties = ties;
+        output.to = to;
+        output.ties = ties;
         if (!c_) return;
-        for (int64_t w = 0; w < wrongs; ++w) __builtin_prefetch(c_ + indices[std::max(wrong[w], ~wrong[w])], 1, 2);
-        for (int64_t w = 0; w < wrongs; ++w) {
+        for (int64_t w = 0; w < wrong_count; ++w)
+            __builtin_prefetch(c_ + indices[std::max(wrong[w], ~wrong[w])], 1, 2);
+        for (int64_t w = 0; w < wrong_count; ++w) {
             const int32_t j = std::max(wrong[w], ~wrong[w]);
             c_[indices[j]] = wrong[w] < 0 ? 0 : values[j];
         }
@@ -341,18 +360,19 @@ class TopK {
 
 float add_topk(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> c, Array<int32_t> indices,
                Array<float> values, double hint) {
-    const int64_t n = g.size, k = indices.size;
+    const int64_t n = g.size;
+    const int64_t k = indices.size;
     require_update(g, e, c);
     require(k <= n && values.size == k);
     if (n == 0) return magnitude_of(INFINITE);
     const int32_t threads = run.threads(n);
     // The candidate capacity of one part, which suffices for a good guess.
-    const int64_t part = ((n + BLOCK - 1) / BLOCK / threads + 1) * BLOCK;
-    const int64_t room = std::min(part, 3 * k + 65536) + 1;
+    const int64_t part_size = ((n + BLOCK - 1) / BLOCK / threads + 1) * BLOCK;
+    const int64_t room = std::min(part_size, 3 * k + 65536) + 1;
     thread_local Workspace workspace;
     char* const work = workspace.of(threads * room * (sizeof(int32_t) + sizeof(float)));
     TopK topk(run, {g.data, e.data}, c.data, n, k, indices.data, values.data);
-    const float known = hint > 0 ? static_cast<float>(std::min<double>(hint, GREATEST)) : 0;
-    return magnitude_of(topk.run(key_of(known), reinterpret_cast<int32_t*>(work),
+    const float clamped_hint = hint > 0 ? static_cast<float>(std::min<double>(hint, GREATEST)) : 0;
+    return magnitude_of(topk.run(key_of(clamped_hint), reinterpret_cast<int32_t*>(work),
                                  reinterpret_cast<float*>(work) + threads * room, room));
 }
