@@ -18,7 +18,10 @@ DEVICE void load_eight(const float* g, const float* e, i64 i, i64 n, float (&x)[
         load_quad<false>(g, i, n, low);
         load_quad<false>(g, i + 4, n, high);
     }
-    for (int q = 0; q < 4; ++q) x[q] = low[q], x[4 + q] = high[q];
+    for (int q = 0; q < 4; ++q) {
+        x[q] = low[q];
+        x[4 + q] = high[q];
+    }
     if (!e) return;
     for (int half = 0; half < 8; half += 4) {
         if (fast)
@@ -42,9 +45,9 @@ DEVICE void store_eight(float* out, i64 i, i64 n, const float (&x)[8]) {
 }
 
 DEVICE u32 largest(const float (&x)[8]) {
-    u32 most = 0;
-    for (int q = 0; q < 8; ++q) most = max(most, magnitude(x[q]));
-    return most;
+    u32 top = 0;
+    for (int q = 0; q < 8; ++q) top = max(top, magnitude(x[q]));
+    return top;
 }
 
 DEVICE void store_codes(u8* p, int width, u64 word) {

@@ -26,7 +26,15 @@ DEVICE bool aligned(const void* p, u32 bytes) { return ((u64)p & (bytes - 1)) ==
 // -- errors --------------------------------------------------------------------------------------------------
 // status[0] is the first recorded error (0 if none), [1] and [2] are its numbers, and [3] is the int result.
 
-enum Error { NOT_FINITE = 1, SPARSE_INDEX = 2, SPARSE_VALUE = 3, GAPS_MANY = 4, GAPS_LONG = 5, GAPS_END = 6, MASK_BITS = 7 };
+enum Error {
+    NOT_FINITE = 1,
+    SPARSE_INDEX = 2,
+    SPARSE_VALUE = 3,
+    GAPS_MANY = 4,
+    GAPS_LONG = 5,
+    GAPS_END = 6,
+    MASK_BITS = 7,
+};
 constexpr int RESULT = 3;
 
 DEVICE void note(u64* status, Error error, u64 a = 0, u64 b = 0) {
@@ -49,7 +57,10 @@ template <bool FAST>
 DEVICE void load_quad(const float* p, i64 i, i64 n, float (&x)[4]) {
     if (FAST) {
         const float4 v = *reinterpret_cast<const float4*>(p + i);
-        x[0] = v.x, x[1] = v.y, x[2] = v.z, x[3] = v.w;
+        x[0] = v.x;
+        x[1] = v.y;
+        x[2] = v.z;
+        x[3] = v.w;
     } else {
         for (int q = 0; q < 4; ++q) x[q] = i + q < n ? p[i + q] : 0.0f;
     }
@@ -83,14 +94,16 @@ DEVICE void store_word(u8* p, i64 left, u32 word) {
 
 // -- within a warp -------------------------------------------------------------------------------------------
 
+// Returns the sum over all 32 lanes to each of them.
 template <typename T>
 DEVICE T warp_sum(T x) {
     for (int d = 16; d; d >>= 1) x += __shfl_xor_sync(ALL, x, d);
     return x;
 }
 
+// Returns to lane l the sum over lanes 0 to l.
 template <typename T>
-DEVICE T warp_scan(T x) {  // inclusive
+DEVICE T warp_scan(T x) {
     for (int d = 1; d < 32; d <<= 1) {
         const T y = __shfl_up_sync(ALL, x, d);
         if (lane() >= d) x += y;
@@ -106,8 +119,10 @@ DEVICE void hadamard(float (&x)[8]) {
 #pragma unroll
         for (int q = 0; q < 8; ++q) {
             if (q & d) continue;
-            const float first = x[q], second = x[q | d];
-            x[q] = __fadd_rn(first, second), x[q | d] = __fsub_rn(first, second);
+            const float first = x[q];
+            const float second = x[q | d];
+            x[q] = __fadd_rn(first, second);
+            x[q | d] = __fsub_rn(first, second);
         }
     }
     for (int d = 1; d < 32; d <<= 1) {
@@ -122,7 +137,9 @@ DEVICE void hadamard(float (&x)[8]) {
 // atomic ticket, so all predecessors have started in any block schedule. The flag and the sum share one word, so no
 // fence is needed between them.
 
-constexpr u64 PARTIAL = 1ull << 62, PREFIX = 2ull << 62, SUM = PARTIAL - 1;
+constexpr u64 PARTIAL = 1ull << 62;
+constexpr u64 PREFIX = 2ull << 62;
+constexpr u64 SUM = PARTIAL - 1;
 
 // Returns the sum over all earlier tiles, given this tile's sum ``own``. The total must be below 2^62. All lanes of
 // one warp must call this.
@@ -133,6 +150,7 @@ DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
     }
     if (lane() == 0) atomicExch(&states[tile], PARTIAL | own);
     u64 before = 0;
+    // The warp reads 32 earlier tiles at a time. Lane 0 has the nearest one.
     for (i64 at = (i64)tile - 1 - lane();; at -= 32) {
         u64 state = PREFIX;
         do {
@@ -140,6 +158,7 @@ DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
             if (__all_sync(ALL, state >> 62)) break;
             __nanosleep(40);
         } while (true);
+        // `closed` has a bit for each lane whose tile has a complete prefix. The sum stops at the first of them.
         const u32 closed = __ballot_sync(ALL, state >> 62 == 2);
         const int last = closed ? __ffs(closed) - 1 : 31;
         before += warp_sum(lane() <= last ? state & SUM : 0ull);
@@ -184,12 +203,16 @@ DEVICE void number(u32 (&counts)[RUNS], u64* states, Ordered& shared) {
     }
     __syncthreads();
     if (warp() == 0) {
-        const u32 mine = lane() < RUNS * WARPS ? shared.counts[lane()] : 0;
-        const u32 all = warp_scan(mine);
-        shared.counts[lane()] = all - mine;
+        // Lane j * WARPS + w holds the total of warp w in run j.
+        const u32 warp_total = lane() < RUNS * WARPS ? shared.counts[lane()] : 0;
+        const u32 all = warp_scan(warp_total);
+        shared.counts[lane()] = all - warp_total;
         const u64 total = widen(__shfl_sync(ALL, all, 31));
         const u64 before = look_back(states, shared.tile, total);
-        if (lane() == 0) shared.before = before, shared.total = total;
+        if (lane() == 0) {
+            shared.before = before;
+            shared.total = total;
+        }
     }
     __syncthreads();
     for (int j = 0; j < RUNS; ++j) counts[j] += shared.counts[j * WARPS + warp()];
@@ -197,8 +220,8 @@ DEVICE void number(u32 (&counts)[RUNS], u64* states, Ordered& shared) {
 
 // Multiplies by the signs and by 1 / sqrt(256).
 DEVICE void flip(float (&x)[8], const u8* flips) {
-    const u32 mine = flips[lane()];
-    for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], mine >> q & 1 ? -0.0625f : 0.0625f);
+    const u32 lane_flips = flips[lane()];
+    for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], lane_flips >> q & 1 ? -0.0625f : 0.0625f);
 }
 
 // Returns the first position in low..high whose index is at least ``bound``.

@@ -7,7 +7,8 @@
 #include "common.cuh"
 
 constexpr int SHARED = 256;  // the values that share an exponent
-constexpr int ZERO_EXPONENT = -90, NOT_FINITE_EXPONENT = -128;
+constexpr int ZERO_EXPONENT = -90;
+constexpr int NOT_FINITE_EXPONENT = -128;
 constexpr float TWO_TO_31 = 2147483648.0f;
 
 DEVICE i64 element() { return (i64)blockIdx.x * THREADS + threadIdx.x; }
@@ -27,14 +28,15 @@ DEVICE int random_bits(u64 key, u64 place) {
 
 KERNEL(THREADS)
 fixed_exponents(const float* x, i64 n, signed char* exponents) {
-    const i64 block = (i64)blockIdx.x * WARPS + warp(), start = block * SHARED;
-    u32 most = 0;
+    const i64 block = (i64)blockIdx.x * WARPS + warp();
+    const i64 start = block * SHARED;
+    u32 top = 0;
     for (int j = lane(); j < SHARED; j += 32)
-        if (start + j < n) most = max(most, magnitude(x[start + j]));
-    for (int d = 16; d; d >>= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
+        if (start + j < n) top = max(top, magnitude(x[start + j]));
+    for (int d = 16; d; d >>= 1) top = max(top, __shfl_xor_sync(ALL, top, d));
     if (lane() || start >= n) return;
-    const int exponent = (int)(most >> 23) - 127;
-    exponents[block] = (signed char)(most >= INFINITE ? NOT_FINITE_EXPONENT : max(exponent, ZERO_EXPONENT));
+    const int exponent = (int)(top >> 23) - 127;
+    exponents[block] = (signed char)(top >= INFINITE ? NOT_FINITE_EXPONENT : max(exponent, ZERO_EXPONENT));
 }
 
 KERNEL(THREADS)

@@ -6,7 +6,9 @@
 //   mask_decode   n / 8 + 4 B per index
 #include "common.cuh"
 
-DEVICE u32 gap_before(const int* indices, i64 j) { return (u32)((i64)indices[j] - (j ? (i64)indices[j - 1] : -1) - 1); }
+DEVICE u32 gap_before(const int* indices, i64 j) {
+    return (u32)((i64)indices[j] - (j ? (i64)indices[j - 1] : -1) - 1);
+}
 
 DEVICE u32 bytes_of(u32 gap) { return gap ? (38 - __clz(gap)) / 7 : 1; }
 
@@ -55,10 +57,10 @@ DEVICE bool too_long_at(const u8* code, i64 p) {
 
 // Returns the exclusive prefix sum of ``own`` over the block, and writes the block's sum to ``total``.
 DEVICE u64 block_scan(u64 own, u64* sums, u64& total) {
-    const u64 all = warp_scan(own);
-    if (lane() == 31) sums[warp()] = all;
+    const u64 inclusive = warp_scan(own);
+    if (lane() == 31) sums[warp()] = inclusive;
     __syncthreads();
-    u64 before = all - own;
+    u64 before = inclusive - own;
     total = 0;
     for (int w = 0; w < WARPS; ++w) {
         if (w < warp()) before += sums[w];
@@ -75,8 +77,14 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
     __shared__ u64 partial[WARPS];
     __shared__ u64 bases[2];
     const u32 tile = take_ticket(&gaps->tickets, shared);
-    const i64 base = (i64)tile * THREADS * 4, start = base + threadIdx.x * 4;
-    u64 steps[4], ends = 0, sum = 0, all_ends, all_sum;
+    const i64 base = (i64)tile * THREADS * 4;
+    const i64 start = base + threadIdx.x * 4;
+    // steps[q] is gap + 1 if the thread's byte q ends a gap, and otherwise 0.
+    u64 steps[4];
+    u64 ends = 0;
+    u64 sum = 0;
+    u64 tile_ends;
+    u64 tile_sum;
 #pragma unroll
     for (int q = 0; q < 4; ++q) {
         const i64 p = start + q;
@@ -89,13 +97,19 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
         ends += steps[q] != 0;
         sum += steps[q];
     }
-    u64 place = block_scan(ends, partial, all_ends), index = block_scan(sum, partial, all_sum);
+    u64 place = block_scan(ends, partial, tile_ends);
+    u64 index = block_scan(sum, partial, tile_sum);
     if (warp() == 0) {
-        const u64 ends_before = look_back(counts, tile, all_ends), sum_before = look_back(sums, tile, all_sum);
-        if (lane() == 0) bases[0] = ends_before, bases[1] = sum_before;
+        const u64 ends_before = look_back(counts, tile, tile_ends);
+        const u64 sum_before = look_back(sums, tile, tile_sum);
+        if (lane() == 0) {
+            bases[0] = ends_before;
+            bases[1] = sum_before;
+        }
     }
     __syncthreads();
-    place += bases[0], index += bases[1];
+    place += bases[0];
+    index += bases[1];
 #pragma unroll
     for (int q = 0; q < 4; ++q) {
         if (!steps[q]) continue;
@@ -106,7 +120,7 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
             indices[place] = (int)(index - 1);
         ++place;
     }
-    if (threadIdx.x == 0 && base + THREADS * 4 >= size) gaps->found = bases[0] + all_ends;
+    if (threadIdx.x == 0 && base + THREADS * 4 >= size) gaps->found = bases[0] + tile_ends;
 }
 
 KERNEL(32)
@@ -150,7 +164,7 @@ mask_decode(const u8* mask, i64 nbytes, i64 n, i64 k, int* indices, u32* tickets
             indices[place++] = (int)(first + __ffs(word) - 1);
     }
     if (threadIdx.x || base + THREADS * QUADS * 4 < nbytes) return;
-    const u64 found = first_of(shared.before + shared.total);
-    const bool past = n % 8 && mask[nbytes - 1] >> n % 8;
-    if (found != (u64)k || past) note(status, MASK_BITS, found, (u64)k | (u64)n << 32);
+    const u64 set_bits = first_of(shared.before + shared.total);
+    const bool has_bit_past_end = n % 8 && mask[nbytes - 1] >> n % 8;
+    if (set_bits != (u64)k || has_bit_past_end) note(status, MASK_BITS, set_bits, (u64)k | (u64)n << 32);
 }

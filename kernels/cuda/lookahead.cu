@@ -6,7 +6,8 @@
 //   lookahead_sparse   36 B, and 8 B for each selected element
 #include "common.cuh"
 
-constexpr int SIGN_BLOCK = 64, ROTATED_BLOCK = 256;
+constexpr int SIGN_BLOCK = 64;
+constexpr int ROTATED_BLOCK = 256;
 constexpr int CHUNK = 1024;  // the elements of a warp
 
 // Lane l holds the elements l and l + 32 of a block, so that two ballots are the block's sign bits.
@@ -16,15 +17,15 @@ lookahead_encode(i64 n, const float* x, const float* shared, const float* residu
     const i64 first = ((i64)blockIdx.x * WARPS + warp()) * CHUNK;
 #pragma unroll 4
     for (i64 start = first; start < first + CHUNK && start < n; start += SIGN_BLOCK) {
-        float d[2];
+        float diff[2];
         u32 words[2];
         for (int half = 0; half < 2; ++half) {
             const i64 i = start + 32 * half + lane();
-            d[half] = i < n ? __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]) : 0.0f;
+            diff[half] = i < n ? __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]) : 0.0f;
         }
-        for (int half = 0; half < 2; ++half) words[half] = __ballot_sync(ALL, __float_as_uint(d[half]) >> 31);
-        const float sum = warp_sum(__fadd_rn(fabsf(d[0]), fabsf(d[1])));
-        const float square = warp_sum(__fadd_rn(__fmul_rn(d[0], d[0]), __fmul_rn(d[1], d[1])));
+        for (int half = 0; half < 2; ++half) words[half] = __ballot_sync(ALL, __float_as_uint(diff[half]) >> 31);
+        const float sum = warp_sum(__fadd_rn(fabsf(diff[0]), fabsf(diff[1])));
+        const float square = warp_sum(__fadd_rn(__fmul_rn(diff[0], diff[0]), __fmul_rn(diff[1], diff[1])));
         const i64 byte = start / 8 + 4 * lane();
         if (lane() < 2) store_word(bits + byte, (n + 7) / 8 - byte, lane() ? words[1] : words[0]);
         if (lane() == 0) {
@@ -40,23 +41,32 @@ lookahead_mix(const u8* rows, const float* scales, i64 m, const int* sources, co
               float* trend, float* residual) {
     for (i64 k = 0; k < count; ++k)
         if (sources[k] < 0 || sources[k] >= m) return;
-    const i64 nbytes = (n + 7) / 8, blocks = (n + SIGN_BLOCK - 1) / SIGN_BLOCK;
+    const i64 nbytes = (n + 7) / 8;
+    const i64 blocks = (n + SIGN_BLOCK - 1) / SIGN_BLOCK;
 #pragma unroll
     for (int run = 0; run < QUADS; ++run) {
         const i64 i = ((i64)blockIdx.x * QUADS + run) * THREADS + threadIdx.x;
         if (i >= n || !count) return;
-        float h = shared[i], p = pull[i], t = __fmul_rn(trend[i], 0.5f);
-        float rest = __fsub_rn(__fadd_rn(residual[i], x[i]), h);
+        float new_shared = shared[i];
+        float new_pull = pull[i];
+        float new_trend = __fmul_rn(trend[i], 0.5f);
+        float rest = __fsub_rn(__fadd_rn(residual[i], x[i]), new_shared);
         for (i64 k = 0; k < count; ++k) {
             const float scale = scales[sources[k] * blocks + i / SIGN_BLOCK];
             const float sent = rows[sources[k] * nbytes + i / 8] >> (i & 7) & 1 ? -scale : scale;
-            if (!k) rest = __fsub_rn(rest, sent), h = __fadd_rn(h, sent);
-            p = __fadd_rn(p, __fmul_rn(k ? weights[k] : __fsub_rn(weights[k], 1.0f), sent));
-            t = __fadd_rn(t, __fmul_rn(weights[k], sent));
+            if (!k) {
+                rest = __fsub_rn(rest, sent);
+                new_shared = __fadd_rn(new_shared, sent);
+            }
+            new_pull = __fadd_rn(new_pull, __fmul_rn(k ? weights[k] : __fsub_rn(weights[k], 1.0f), sent));
+            new_trend = __fadd_rn(new_trend, __fmul_rn(weights[k], sent));
         }
-        const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));
+        const float mixed = __fadd_rn(__fadd_rn(new_shared, __fmul_rn(step, new_pull)), __fmul_rn(gain, new_trend));
         x[i] = __fadd_rn(mixed, __fmul_rn(in_model, rest));
-        shared[i] = h, pull[i] = p, trend[i] = t, residual[i] = __fmul_rn(kept, rest);
+        shared[i] = new_shared;
+        pull[i] = new_pull;
+        trend[i] = new_trend;
+        residual[i] = __fmul_rn(kept, rest);
     }
 }
 
@@ -65,12 +75,12 @@ lookahead_store(i64 n, const float* x, const float* shared, float* residual, flo
     const i64 first = ((i64)blockIdx.x * WARPS + warp()) * CHUNK;
 #pragma unroll 4
     for (i64 start = first; start < first + CHUNK && start < n; start += SIGN_BLOCK) {
-        float d[2] = {};
+        float diff[2] = {};
         for (int half = 0; half < 2; ++half) {
             const i64 i = start + 32 * half + lane();
-            if (i < n) residual[i] = d[half] = __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]);
+            if (i < n) residual[i] = diff[half] = __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]);
         }
-        const float square = warp_sum(__fadd_rn(__fmul_rn(d[0], d[0]), __fmul_rn(d[1], d[1])));
+        const float square = warp_sum(__fadd_rn(__fmul_rn(diff[0], diff[0]), __fmul_rn(diff[1], diff[1])));
         if (lane() == 0) squares[start / SIGN_BLOCK] = square;
     }
 }
@@ -78,13 +88,15 @@ lookahead_store(i64 n, const float* x, const float* shared, float* residual, flo
 // A thread block decodes its tile of the node's own payload, and of its neighbours' sum, in shared memory.
 KERNEL(THREADS)
 lookahead_sparse(i64 k, i64 count, i64 n, const int* indices, const float* values, const i64* starts, const i64* stops,
-                 const float* weights, const u8* flips, float weight, float step, float gain, float in_model, float kept,
-                 float* x, float* shared, float* pull, float* trend, float* residual) {
+                 const float* weights, const u8* flips, float weight, float step, float gain, float in_model,
+                 float kept, float* x, float* shared, float* pull, float* trend, float* residual) {
     __shared__ float decoded[2 * TILE];
-    const i64 first = (i64)blockIdx.x * TILE, last = min(first + TILE, n);
+    const i64 first = (i64)blockIdx.x * TILE;
+    const i64 last = min(first + TILE, n);
     for (int i = threadIdx.x; i < 2 * TILE; i += THREADS) decoded[i] = 0.0f;
     for (i64 term = 0; term < count; ++term) {
-        const i64 low = min(max(starts[term], (i64)0), k), high = min(stops[term], k);
+        const i64 low = min(max(starts[term], (i64)0), k);
+        const i64 high = min(stops[term], k);
         float* const sums = decoded + (term ? TILE : 0);
         __syncthreads();  // the previous term has been added
         for (i64 j = first_from(indices, low, high, first) + threadIdx.x; j < high; j += THREADS) {
@@ -93,21 +105,30 @@ lookahead_sparse(i64 k, i64 count, i64 n, const int* indices, const float* value
         }
     }
     __syncthreads();
+    // With flips, each warp rotates whole blocks back. Lane l holds the 8 elements from 8 l on.
     for (int start = warp() * ROTATED_BLOCK; flips && start < 2 * TILE; start += WARPS * ROTATED_BLOCK) {
         if (first + start % TILE + ROTATED_BLOCK > n) continue;
         float y[8];
         for (int q = 0; q < 8; ++q) y[q] = decoded[start + lane() * 8 + q];
-        hadamard(y), flip(y, flips);
+        hadamard(y);
+        flip(y, flips);
         for (int q = 0; q < 8; ++q) decoded[start + lane() * 8 + q] = y[q];
     }
     __syncthreads();
     for (i64 i = first + threadIdx.x; i < last; i += THREADS) {
-        const float own = decoded[i - first], others = decoded[TILE + i - first];
-        const float h = __fadd_rn(shared[i], own), rest = __fsub_rn(residual[i], own);
-        const float p = __fadd_rn(__fadd_rn(pull[i], __fmul_rn(__fsub_rn(weight, 1.0f), own)), others);
-        const float t = __fadd_rn(__fadd_rn(__fmul_rn(trend[i], 0.5f), __fmul_rn(weight, own)), others);
-        const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));
+        const float own_update = decoded[i - first];
+        const float neighbour_sum = decoded[TILE + i - first];
+        const float new_shared = __fadd_rn(shared[i], own_update);
+        const float rest = __fsub_rn(residual[i], own_update);
+        const float new_pull =
+            __fadd_rn(__fadd_rn(pull[i], __fmul_rn(__fsub_rn(weight, 1.0f), own_update)), neighbour_sum);
+        const float new_trend =
+            __fadd_rn(__fadd_rn(__fmul_rn(trend[i], 0.5f), __fmul_rn(weight, own_update)), neighbour_sum);
+        const float mixed = __fadd_rn(__fadd_rn(new_shared, __fmul_rn(step, new_pull)), __fmul_rn(gain, new_trend));
         x[i] = __fadd_rn(mixed, __fmul_rn(in_model, rest));
-        shared[i] = h, pull[i] = p, trend[i] = t, residual[i] = __fmul_rn(kept, rest);
+        shared[i] = new_shared;
+        pull[i] = new_pull;
+        trend[i] = new_trend;
+        residual[i] = __fmul_rn(kept, rest);
     }
 }

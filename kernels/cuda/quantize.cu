@@ -18,7 +18,8 @@ struct Rule {
 
 DEVICE Rule rule_of(int width, u64 key) { return {width, (float)top_level(width), (u32)key, (u32)(key >> 32)}; }
 
-// Returns the random bits of an element pair. `uniform` in hpc_fl/compression/backends/bits.py has the formula and its source.
+// Returns the random bits of an element pair. `uniform` in hpc_fl/compression/backends/bits.py has the formula
+// and its source.
 DEVICE u32 drawn(const Rule& rule, u64 pair) {
     u32 x = (u32)pair + rule.key0 + (u32)(pair >> 32) * 0x9E3779B9u;
     x ^= x >> 16;
@@ -33,14 +34,15 @@ DEVICE float uniform(u32 half) { return __fadd_rn((float)half * 1.52587890625e-5
 
 // Writes the codes of 8 elements, and their residuals to c.
 DEVICE void quantize_eight(const Rule& rule, float scale, i64 i, i64 n, const float (&x)[8], float* c, u8* codes) {
-    const float unit = __fdiv_rn(scale, rule.levels), inverse = fminf(__fdiv_rn(rule.levels, scale), LARGEST);
+    const float unit = __fdiv_rn(scale, rule.levels);
+    const float inverse = fminf(__fdiv_rn(rule.levels, scale), LARGEST);
     u64 word = 0;
-    u32 both = 0;
+    u32 random_bits = 0;
     for (int q = 0; q < 8; ++q) {
         if (i + q >= n) break;
-        both = q % 2 ? both >> 16 : drawn(rule, (u64)(i + q) / 2);
+        random_bits = q % 2 ? random_bits >> 16 : drawn(rule, (u64)(i + q) / 2);
         const float share = __fmul_rn(fabsf(x[q]), inverse);
-        const float level = fminf(floorf(__fadd_rn(share, uniform(both & 0xFFFF))), rule.levels);
+        const float level = fminf(floorf(__fadd_rn(share, uniform(random_bits & 0xFFFF))), rule.levels);
         // For non-finite input the result is unspecified, but the conversion must not be undefined behaviour.
         const u32 whole = level >= 0.0f ? (u32)level : 0u;
         word |= code_at(q, rule.width, whole, x[q]);
@@ -54,28 +56,31 @@ KERNEL(THREADS)
 quantize_small(const float* g, const float* e, float* c, i64 n, int width, int block, int lanes, u64 key, u8* codes,
                float* scales, u64* status) {
     const Rule rule = rule_of(width, key);
-    const int groups = block / 8, mine = lane() & (lanes - 1);
-    const i64 number = ((i64)blockIdx.x * WARPS + warp()) * (32 / lanes) + lane() / lanes, start = number * block;
+    const int groups = block / 8;
+    const int lane_in_block = lane() & (lanes - 1);
+    const i64 block_index = ((i64)blockIdx.x * WARPS + warp()) * (32 / lanes) + lane() / lanes;
+    const i64 start = block_index * block;
+    // x[r] holds group 32 r + lane_in_block of the block, where a group is 8 consecutive elements.
     float x[ROUNDS][8];
-    u32 most = 0;
+    u32 top = 0;
 #pragma unroll
     for (int r = 0; r < ROUNDS; ++r) {
-        const int group = r * 32 + mine;
-        const bool on = group < groups && (r == 0 || lanes == 32) && start + group * 8 < n;
-        if (on) {
+        const int group = r * 32 + lane_in_block;
+        const bool active = group < groups && (r == 0 || lanes == 32) && start + group * 8 < n;
+        if (active) {
             load_eight(g, e, start + group * 8, n, x[r]);
-            most = max(most, largest(x[r]));
+            top = max(top, largest(x[r]));
         }
     }
-    for (int d = 1; d < lanes; d <<= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
-    note_if_any(most >= INFINITE, status);
-    const float scale = __uint_as_float(most);
-    if (mine == 0 && start < n) scales[number] = scale;
+    for (int d = 1; d < lanes; d <<= 1) top = max(top, __shfl_xor_sync(ALL, top, d));
+    note_if_any(top >= INFINITE, status);
+    const float scale = __uint_as_float(top);
+    if (lane_in_block == 0 && start < n) scales[block_index] = scale;
 #pragma unroll
     for (int r = 0; r < ROUNDS; ++r) {
-        const int group = r * 32 + mine;
-        const bool on = group < groups && (r == 0 || lanes == 32) && start + group * 8 < n;
-        if (on) quantize_eight(rule, scale, start + group * 8, n, x[r], c, codes);
+        const int group = r * 32 + lane_in_block;
+        const bool active = group < groups && (r == 0 || lanes == 32) && start + group * 8 < n;
+        if (active) quantize_eight(rule, scale, start + group * 8, n, x[r], c, codes);
     }
 }
 
@@ -85,8 +90,8 @@ quantize_scale(const float* g, const float* e, i64 n, i64 block, float* scales, 
     const i64 base = ((i64)blockIdx.x * WARPS + warp()) * SMALL;
     if (base >= n) return;
     const i64 stop = base + SMALL < n ? base + SMALL : n;
-    const bool one = base / block == (stop - 1) / block;
-    u32 most = 0;
+    const bool in_one_block = base / block == (stop - 1) / block;
+    u32 top = 0;
     bool bad = false;
 #pragma unroll
     for (int r = 0; r < ROUNDS; ++r) {
@@ -94,16 +99,16 @@ quantize_scale(const float* g, const float* e, i64 n, i64 block, float* scales, 
         if (i >= n) continue;
         float x[8];
         load_eight(g, e, i, n, x);
-        const u32 own = largest(x);
-        bad |= own >= INFINITE;
-        most = max(most, own);
-        if (!one) atomicMax(reinterpret_cast<u32*>(&scales[i / block]), own);
+        const u32 group_top = largest(x);
+        bad |= group_top >= INFINITE;
+        top = max(top, group_top);
+        if (!in_one_block) atomicMax(reinterpret_cast<u32*>(&scales[i / block]), group_top);
     }
     note_if_any(bad, status);
-    for (int d = 1; d < 32; d <<= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
+    for (int d = 1; d < 32; d <<= 1) top = max(top, __shfl_xor_sync(ALL, top, d));
     // Read before the atomic to reduce contention: all warps of a large block update the same word.
     u32* scale = reinterpret_cast<u32*>(&scales[base / block]);
-    if (one && lane() == 0 && most > *(volatile u32*)scale) atomicMax(scale, most);
+    if (in_one_block && lane() == 0 && top > *(volatile u32*)scale) atomicMax(scale, top);
 }
 
 KERNEL(THREADS)

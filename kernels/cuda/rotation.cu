@@ -14,7 +14,8 @@ DEVICE i64 own_block() { return (i64)blockIdx.x * WARPS + warp(); }
 
 // Rotates the warp's block back, and adds it to the elements that were dealt to it.
 DEVICE void add_dealt(float (&y)[8], const u8* flips, i64 blocks, i64 n, float* out) {
-    hadamard(y), flip(y, flips);
+    hadamard(y);
+    flip(y, flips);
     for (int q = 0; q < 8; ++q) {
         const i64 i = (lane() * 8 + q) * blocks + own_block();
         if (i < n) out[i] = __fadd_rn(out[i], y[q]);
@@ -28,7 +29,8 @@ DEVICE void add_signs(float (&sum)[8], u32 bits, u32 scale_bits) {
 
 KERNEL(THREADS)
 rotation_blocks(const float* x, i64 n, const u8* flips, int inverse, float* out) {
-    const i64 start = own_block() * ROTATED_BLOCK, first = start + lane() * 8;
+    const i64 start = own_block() * ROTATED_BLOCK;
+    const i64 first = start + lane() * 8;
     float y[8];
     for (int q = 0; q < 8; ++q) y[q] = first + q < n ? x[first + q] : 0.0f;
     if (start + ROTATED_BLOCK <= n) {
@@ -44,20 +46,26 @@ KERNEL(THREADS)
 rotation_encode(const float* x, i64 n, const u8* flips, float* sent, u8* bits, unsigned short* scales) {
     const i64 blocks = (n + ROTATED_BLOCK - 1) / ROTATED_BLOCK;
     if (own_block() >= blocks) return;
-    float y[8], length = 0.0f, square = 0.0f, decoded[8] = {};
+    float y[8];
+    float abs_sum = 0.0f;
+    float square_sum = 0.0f;
+    float decoded[8] = {};
     for (int q = 0; q < 8; ++q) {
         const i64 i = (lane() * 8 + q) * blocks + own_block();
         y[q] = i < n ? __fsub_rn(x[i], sent[i]) : 0.0f;
     }
-    flip(y, flips), hadamard(y);
+    flip(y, flips);
+    hadamard(y);
     u32 signs = 0;
     for (int q = 0; q < 8; ++q) {
         signs |= __float_as_uint(y[q]) >> 31 << q;
-        length = __fadd_rn(length, fabsf(y[q])), square = __fadd_rn(square, __fmul_rn(y[q], y[q]));
+        abs_sum = __fadd_rn(abs_sum, fabsf(y[q]));
+        square_sum = __fadd_rn(square_sum, __fmul_rn(y[q], y[q]));
     }
-    length = warp_sum(length), square = warp_sum(square);
+    abs_sum = warp_sum(abs_sum);
+    square_sum = warp_sum(square_sum);
     const float tiny = __uint_as_float(1u << 23);
-    const u32 scale = __float_as_uint(__fdiv_rn(square, length < tiny ? tiny : length)) >> 16;
+    const u32 scale = __float_as_uint(__fdiv_rn(square_sum, abs_sum < tiny ? tiny : abs_sum)) >> 16;
     bits[own_block() * 32 + lane()] = (u8)signs;
     if (lane() == 0) scales[own_block()] = (unsigned short)scale;
     add_signs(decoded, signs, scale);
@@ -69,6 +77,7 @@ rotation_add(const u8* rows, const unsigned short* scales, i64 m, const u8* flip
     const i64 blocks = (n + ROTATED_BLOCK - 1) / ROTATED_BLOCK;
     if (own_block() >= blocks) return;
     float sum[8] = {};
-    for (i64 block = own_block(); block < m * blocks; block += blocks) add_signs(sum, rows[block * 32 + lane()], scales[block]);
+    for (i64 block = own_block(); block < m * blocks; block += blocks)
+        add_signs(sum, rows[block * 32 + lane()], scales[block]);
     add_dealt(sum, flips, blocks, n, out);
 }

@@ -49,6 +49,8 @@ DEVICE float scale_at(const float* scales, const i64* bounds, const Chunk& chunk
     return scales[segment_of(bounds, chunk.first, chunk.last, at)];
 }
 
+// Loads RUNS / 2 runs of g from run ``half`` on, and adds their error-feedback residual.
+// In lane l, x[j][q] is element 128 j + 4 l + q of the warp's chunk.
 template <bool FAST>
 DEVICE void correct(const float* g, const float* e, const float* e_scales, const i64* bounds, const Chunk& chunk, i64 n,
                     int half, float (&x)[RUNS][4]) {
@@ -69,22 +71,24 @@ DEVICE void correct(const float* g, const float* e, const float* e_scales, const
 
 // Packs the sign bits of the warp's chunk. Lane l returns the chunk's l-th 32-bit word.
 DEVICE u32 pack_signs(const float (&x)[RUNS][4]) {
-    u32 mine = 0;
+    u32 lane_word = 0;
 #pragma unroll
     for (int j = 0; j < RUNS; ++j) {
         u32 word = 0;
         for (int q = 0; q < 4; ++q) word |= __float_as_uint(x[j][q]) >> 31 << q;
+        // A lane has 4 signs of the run, so 8 neighbouring lanes make up one word.
         word <<= 4 * (lane() & 7);
         for (int d = 1; d < 8; d <<= 1) word |= __shfl_xor_sync(ALL, word, d);
         word = __shfl_sync(ALL, word, (lane() & 3) * 8);  // run j's four words go to lanes 4j..4j + 3
-        if (lane() >> 2 == j) mine = word;
+        if (lane() >> 2 == j) lane_word = word;
     }
-    return mine;
+    return lane_word;
 }
 
 DEVICE void sum_segments(const float (&x)[RUNS][4], const i64* bounds, const Chunk& chunk, double* partials) {
     for (i64 s = chunk.first; s <= chunk.last; ++s) {
-        const i64 low = s == chunk.first ? chunk.start : bounds[s], high = s == chunk.last ? chunk.stop : bounds[s + 1];
+        const i64 low = s == chunk.first ? chunk.start : bounds[s];
+        const i64 high = s == chunk.last ? chunk.stop : bounds[s + 1];
         double sum = 0;
 #pragma unroll
         for (int j = 0; j < RUNS; ++j)
@@ -133,9 +137,13 @@ sign_pack(const float* g, const float* e, const float* e_scales, float* c, i64 n
 KERNEL(THREADS)
 sign_scales(const double* partials, const i64* bounds, i64 segments, int each, float* scales) {
     __shared__ double sums[WARPS];
-    const i64 start = (i64)blockIdx.x * each, stop = start + each < segments ? start + each : segments;
+    const i64 start = (i64)blockIdx.x * each;
+    const i64 stop = start + each < segments ? start + each : segments;
     for (i64 s = start + threadIdx.x; s < stop; s += THREADS) {
-        const i64 low = bounds[s], high = bounds[s + 1], first = low / CHUNK, last = (high - 1) / CHUNK;
+        const i64 low = bounds[s];
+        const i64 high = bounds[s + 1];
+        const i64 first = low / CHUNK;
+        const i64 last = (high - 1) / CHUNK;
         if (last - first >= FEW) continue;
         double sum = 0;
         if (high > low)
@@ -143,7 +151,10 @@ sign_scales(const double* partials, const i64* bounds, i64 segments, int each, f
         scales[s] = high > low ? (float)(sum / (double)(high - low)) : 0.0f;
     }
     for (i64 s = start; s < stop; ++s) {
-        const i64 low = bounds[s], high = bounds[s + 1], first = low / CHUNK, last = (high - 1) / CHUNK;
+        const i64 low = bounds[s];
+        const i64 high = bounds[s + 1];
+        const i64 first = low / CHUNK;
+        const i64 last = (high - 1) / CHUNK;
         if (last - first < FEW) continue;
         double sum = 0;
         for (i64 c = first + threadIdx.x; c <= last; c += THREADS) sum += partials[c + s];
@@ -243,12 +254,13 @@ sign_majority(const u8* rows, u32 m, i64 nbytes, u8* out) {
         }
     }
     // Test count > floor(m / 2), from the highest bit down.
-    u32 more = 0, same = ALL;
+    u32 greater = 0;
+    u32 equal_so_far = ALL;
 #pragma unroll
     for (int p = 31; p >= 0; --p) {
         const u32 bit = m / 2 >> p & 1 ? ALL : 0;
-        more |= same & planes[p] & ~bit;
-        same &= ~(planes[p] ^ bit);
+        greater |= equal_so_far & planes[p] & ~bit;
+        equal_so_far &= ~(planes[p] ^ bit);
     }
-    store_word(out + at, nbytes - at, more);
+    store_word(out + at, nbytes - at, greater);
 }

@@ -7,13 +7,15 @@
 #include "common.cuh"
 
 constexpr int ITEMS = 8;  // merged elements per thread
-constexpr u32 BAD_INDEX = 1, BAD_VALUE = 2;
+constexpr u32 BAD_INDEX = 1;
+constexpr u32 BAD_VALUE = 2;
 
 KERNEL(THREADS)
 sparse_check(const int* indices, const float* values, i64 k, i64 n, u32* found) {
     const i64 j = (i64)blockIdx.x * THREADS + threadIdx.x;
     if (j >= k) return;
-    const i64 index = indices[j], before = j ? indices[j - 1] : -1;
+    const i64 index = indices[j];
+    const i64 before = j ? indices[j - 1] : -1;
     u32 bad = index <= before || index >= n ? BAD_INDEX : 0;
     if (magnitude(values[j]) >= INFINITE) bad |= BAD_VALUE;
     if (bad) atomicOr(found, bad);
@@ -35,10 +37,12 @@ sparse_scatter(const int* indices, const float* values, i64 k, float weight, flo
 KERNEL(THREADS)
 sparse_write(const int* indices, const float* values, const i64* starts, i64 terms, float* out, i64 n, u64* status) {
     __shared__ float sums[TILE];
-    const i64 first = (i64)blockIdx.x * TILE, last = first + TILE < n ? first + TILE : n;
+    const i64 first = (i64)blockIdx.x * TILE;
+    const i64 last = first + TILE < n ? first + TILE : n;
     for (int i = threadIdx.x; i < TILE; i += THREADS) sums[i] = 0.0f;
     for (i64 term = 0; term < terms; ++term) {
-        const i64 low = starts[term], high = starts[term + 1];
+        const i64 low = starts[term];
+        const i64 high = starts[term + 1];
         // The blocks share the validation, because a search in unsorted indices may miss some of them.
         for (i64 j = low + (i64)blockIdx.x * THREADS + threadIdx.x; j < high; j += (i64)gridDim.x * THREADS)
             if (indices[j] <= (j > low ? indices[j - 1] : -1) || indices[j] >= n) note(status, SPARSE_INDEX, (u64)n);
@@ -101,12 +105,15 @@ sparse_merge(const int* a_indices, const float* a_values, i64 a_size, const int*
              i64 b_size, int* indices, float* values, u32* tickets, u64* states, u64* status) {
     __shared__ Ordered shared;
     __shared__ i64 ends[2];
-    const Pairs a = {a_indices, a_values, a_size}, b = {b_indices, b_values, b_size};
-    const i64 all = a_size + b_size, base = (i64)take_ticket(tickets, shared) * THREADS * ITEMS;
+    const Pairs a = {a_indices, a_values, a_size};
+    const Pairs b = {b_indices, b_values, b_size};
+    const i64 total = a_size + b_size;
+    const i64 base = (i64)take_ticket(tickets, shared) * THREADS * ITEMS;
     // Find the tile's two ends in all of a, then each thread's start between them.
-    if (threadIdx.x < 2) ends[threadIdx.x] = split(a, b, min(base + threadIdx.x * THREADS * ITEMS, all), 0, a_size);
+    if (threadIdx.x < 2) ends[threadIdx.x] = split(a, b, min(base + threadIdx.x * THREADS * ITEMS, total), 0, a_size);
     __syncthreads();
-    const i64 diagonal = min(base + threadIdx.x * ITEMS, all), i = split(a, b, diagonal, ends[0], ends[1]);
+    const i64 diagonal = min(base + threadIdx.x * ITEMS, total);
+    const i64 i = split(a, b, diagonal, ends[0], ends[1]);
     int merged[ITEMS];
     float sums[ITEMS];
     const u32 kept = walk(a, b, i, diagonal - i, merged, sums);
@@ -119,5 +126,5 @@ sparse_merge(const int* a_indices, const float* a_values, i64 a_size, const int*
         indices[place] = merged[step];
         values[place++] = sums[step];
     }
-    if (threadIdx.x == 0 && base + THREADS * ITEMS >= all) status[RESULT] = first_of(shared.before + shared.total);
+    if (threadIdx.x == 0 && base + THREADS * ITEMS >= total) status[RESULT] = first_of(shared.before + shared.total);
 }

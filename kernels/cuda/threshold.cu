@@ -1,6 +1,8 @@
 // Threshold sparsification with error feedback, in index order. One pass: 12 B per element + 8 B per selection.
 #include "common.cuh"
 
+// Loads QUADS runs of 4 elements of g + e into x, and sets bit q of taken[j] if x[j][q] is selected. Writes the
+// residual to c. Returns whether any of these elements is not finite.
 template <bool FAST>
 DEVICE bool select_tile(const float* g, const float* e, float* c, i64 n, i64 start, float tau, float (&x)[QUADS][4],
                         u32 (&taken)[QUADS]) {
@@ -36,7 +38,8 @@ threshold_select(const float* g, const float* e, float* c, i64 n, float tau, int
                  u32* tickets, u64* states, u64* status) {
     __shared__ Ordered shared;
     const u32 tile = take_ticket(tickets, shared);
-    const i64 base = (i64)tile * TILE, start = base + threadIdx.x * 4;
+    const i64 base = (i64)tile * TILE;
+    const i64 start = base + threadIdx.x * 4;
     const bool fast = base + TILE <= n && aligned(g, 16) && aligned(e, 16) && aligned(c, 16);
     float x[QUADS][4];
     u32 taken[QUADS], before[QUADS];

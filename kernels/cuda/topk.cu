@@ -40,20 +40,24 @@ struct Found {
 
 DEVICE void find_digit(const u32* bins, u32 rank, Found& found) {
     // Each thread sums a run of bins, in descending order: thread 0 has the highest bins.
-    const int run = BINS / blockDim.x, warps = blockDim.x / 32, top = BINS - 1 - run * threadIdx.x;
-    u32 own = 0;
-    for (int b = 0; b < run; ++b) own += bins[top - b];
-    const u32 upto = warp_scan(own);
-    if (lane() == 31) found.counts[warp()] = upto;
+    const int run = BINS / blockDim.x;
+    const int warps = blockDim.x / 32;
+    const int top = BINS - 1 - run * threadIdx.x;
+    u32 thread_total = 0;
+    for (int b = 0; b < run; ++b) thread_total += bins[top - b];
+    const u32 inclusive = warp_scan(thread_total);
+    if (lane() == 31) found.counts[warp()] = inclusive;
     __syncthreads();
     if (warp() == 0) {
-        const u32 mine = lane() < warps ? found.counts[lane()] : 0;
-        const u32 all = warp_scan(mine);
-        found.counts[lane()] = all - mine;
+        const u32 warp_total = lane() < warps ? found.counts[lane()] : 0;
+        const u32 warps_inclusive = warp_scan(warp_total);
+        found.counts[lane()] = warps_inclusive - warp_total;
     }
     __syncthreads();
-    u32 above = found.counts[warp()] + upto - own;
-    if (above < rank && rank <= above + own) {
+
+    // `above` counts the elements in higher bins than this thread's. Only one thread's bins hold the rank.
+    u32 above = found.counts[warp()] + inclusive - thread_total;
+    if (above < rank && rank <= above + thread_total) {
         int b = top;
         for (; above + bins[b] < rank; --b) above += bins[b];
         found.digit = b;
@@ -85,7 +89,8 @@ DEVICE u32 sample_rank(u32 k, u32 n, u32 size) {
 // Returns the index of sample s. The sample is stratified: one run of 8 at a pseudo-random place in each part.
 DEVICE i64 sample_at(u32 s, i64 n, u32 size) {
     if (size == n) return s;
-    const u32 run = s / 8, runs = size / 8;
+    const u32 run = s / 8;
+    const u32 runs = size / 8;
     const i64 part = n / runs;
     const u32 mixed = (run + 1) * 2654435761u;
     return run * part + (i64)((mixed >> 8) % (u32)(part - 7)) + s % 8;
@@ -95,17 +100,20 @@ KERNEL(SAMPLE_THREADS)
 topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const float* hint_at, TopK* state) {
     __shared__ u32 bins[BINS];
     __shared__ Found found;
-    const float given = hint_at ? *hint_at : hint, h = magnitude(given) < INFINITE ? given : 0.0f;
+    const float raw_hint = hint_at ? *hint_at : hint;
+    const float finite_hint = magnitude(raw_hint) < INFINITE ? raw_hint : 0.0f;
     const u32 size = n < SAMPLE_THREADS * SAMPLES ? (u32)n : SAMPLE_THREADS * SAMPLES;
     const u32 rank = sample_rank(k, (u32)n, size);
-    if (k == 0 || h > 0.0f || rank > size) {  // the same for all threads
+    if (k == 0 || finite_hint > 0.0f || rank > size) {  // the same for all threads
         if (threadIdx.x == 0) {
             // Lower the hint by 1/16 of an octave, which is 3 to 6%.
-            const int lowered = (int)magnitude(h) - (1 << 19);
-            state->low = k == 0 ? (int)NOWHERE : h > 0.0f && lowered > 0 ? lowered : -1;
+            const int lowered = (int)magnitude(finite_hint) - (1 << 19);
+            state->low = k == 0 ? (int)NOWHERE : finite_hint > 0.0f && lowered > 0 ? lowered : -1;
         }
         return;
     }
+
+    // Each thread holds the magnitudes of SAMPLES sampled elements.
     u32 x[SAMPLES];
 #pragma unroll
     for (int j = 0; j < SAMPLES; ++j) {
@@ -113,9 +121,13 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
         const i64 i = sample_at(s, n, size);
         x[j] = s < size ? magnitude(e ? __fadd_rn(g[i], e[i]) : g[i]) : 0;
     }
-    u32 prefix = 0, left = rank;
+
+    // Radix selection of the magnitude with that rank in the sample.
+    u32 prefix = 0;
+    u32 rank_left = rank;
     for (int level = 0; level < 3; ++level) {
-        const int shift = digit_shift(level), high = level == 0 ? 31 : shift + 10;
+        const int shift = digit_shift(level);
+        const int high = level == 0 ? 31 : shift + 10;
         for (int b = threadIdx.x; b < BINS; b += SAMPLE_THREADS) bins[b] = 0;
         __syncthreads();
 #pragma unroll
@@ -125,9 +137,9 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
             count(bins, x[j] >> shift & (level ? 1023u : 2047u), on);
         }
         __syncthreads();
-        find_digit(bins, left, found);
+        find_digit(bins, rank_left, found);
         prefix |= found.digit << shift;
-        left = found.rank;
+        rank_left = found.rank;
         __syncthreads();
     }
     if (threadIdx.x == 0) state->low = (int)prefix;
@@ -171,7 +183,8 @@ DEVICE bool add_tile(const float* g, const float* e, float* c, i64 n, i64 start,
 
 // Decides, after the last tile, where to search for the k-th magnitude.
 DEVICE void decide(TopK* state, u64 counts, u32 k, u32 room, i64 n) {
-    const u64 above = first_of(counts), equal = second_of(counts) < k ? second_of(counts) : k;
+    const u64 above = first_of(counts);
+    const u64 equal = second_of(counts) < k ? second_of(counts) : k;
     state->ties = k;
     if (above > room || above + equal < k) {
         state->source = WHOLE_BUFFER;
@@ -191,7 +204,8 @@ topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, i
              float* list_values, TopK* state, u64* states, u64* status) {
     __shared__ Ordered shared;
     const u32 tile = take_ticket(&state->tickets[0], shared);
-    const i64 base = (i64)tile * TILE, start = base + threadIdx.x * 4;
+    const i64 base = (i64)tile * TILE;
+    const i64 start = base + threadIdx.x * 4;
     const int low = state->low;
     const bool fast = base + TILE <= n && aligned(g, 16) && aligned(e, 16) && aligned(c, 16);
     Held held;
@@ -204,9 +218,11 @@ topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, i
     for (int j = 0; j < QUADS; ++j) {
         if (!(held.above[j] | held.equal[j])) continue;
         const u64 at = shared.before + widen(before[j]);
-        u64 above = first_of(at), equal = second_of(at);
+        u64 above = first_of(at);
+        u64 equal = second_of(at);
         for (int q = 0; q < 4; ++q) {
-            const bool is_above = held.above[j] >> q & 1, is_equal = held.equal[j] >> q & 1;
+            const bool is_above = held.above[j] >> q & 1;
+            const bool is_equal = held.equal[j] >> q & 1;
             const u64 place = above + (equal < k ? equal : k);
             if ((is_above && above < room) || (is_equal && equal < k && above <= room)) {
                 list_indices[place] = (int)(start + j * THREADS * 4 + q);
@@ -230,9 +246,13 @@ topk_digit(int level, const float* list_values, const float* g, const float* e, 
     __shared__ u32 bins[BINS];
     __shared__ Found found;
     __shared__ bool last;
-    const u32 source = state->source, size = state->size, prefix = state->threshold, rank = state->ties;
+    const u32 source = state->source;
+    const u32 size = state->size;
+    const u32 prefix = state->threshold;
+    const u32 rank = state->ties;
     if (source == KNOWN) return;
-    const int shift = digit_shift(level), high = level == 0 ? 31 : shift + 10;
+    const int shift = digit_shift(level);
+    const int high = level == 0 ? 31 : shift + 10;
     for (int b = threadIdx.x; b < BINS; b += THREADS) bins[b] = 0;
     __syncthreads();
     for (i64 base = (i64)blockIdx.x * THREADS * 4; base < size; base += (i64)gridDim.x * THREADS * 4) {
@@ -251,6 +271,8 @@ topk_digit(int level, const float* list_values, const float* g, const float* e, 
         if (bins[b]) atomicAdd(&state->bins[level][b], bins[b]);
     __threadfence();
     __syncthreads();
+
+    // The last block to finish finds the digit in the sum of all blocks' histograms.
     if (threadIdx.x == 0) last = atomicAdd(&state->done[level], 1u) == gridDim.x - 1;
     __syncthreads();
     if (!last) return;
@@ -268,7 +290,10 @@ KERNEL(THREADS)
 topk_emit(const int* list_indices, const float* list_values, const float* g, const float* e, float* c, u32 k,
           int* indices, float* values, float* least, TopK* state, u64* states) {
     __shared__ Ordered shared;
-    const u32 source = state->source, size = state->size, threshold = state->threshold, ties = state->ties;
+    const u32 source = state->source;
+    const u32 size = state->size;
+    const u32 threshold = state->threshold;
+    const u32 ties = state->ties;
     if (blockIdx.x == 0 && threadIdx.x == 0) *least = __uint_as_float(k ? threshold : INFINITE);
     for (;;) {
         const u32 tile = take_ticket(&state->tickets[1], shared);
@@ -291,7 +316,9 @@ topk_emit(const int* list_indices, const float* list_values, const float* g, con
 #pragma unroll
         for (int j = 0; j < QUADS; ++j) {
             const u64 at = shared.before + widen(before[j]);
-            const u64 above = first_of(at), equal = second_of(at), place = above + (equal < ties ? equal : ties);
+            const u64 above = first_of(at);
+            const u64 equal = second_of(at);
+            const u64 place = above + (equal < ties ? equal : ties);
             if (!kinds[j] || (kinds[j] >> 16 && equal >= ties) || place >= k) continue;
             const u32 i = (u32)(start + j * THREADS);
             const u32 index = source == WHOLE_BUFFER ? i : (u32)list_indices[i];
