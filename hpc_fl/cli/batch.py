@@ -92,7 +92,7 @@ def submit(
         sweep = SINGLE_RUN if array is None else read_sweep(array)
 
         if doctor:
-            training_options = {
+            training_options: dict[str, object] = {
                 "--array": array,
                 "--resume": resume,
                 "--elastic": elastic,

@@ -113,7 +113,9 @@ def _write_own(terms: Terms, out: Tensor) -> Tensor:
 def _prepare_packing(*given: Tensor) -> tuple[list[Tensor], list[Launch]]:
     """Return rows without gaps, as the kernels take them, and the copies that a short shard's rows need."""
     packed = [part.contiguous() for part in given]
-    copies = [partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old]
+    copies: list[Launch] = [
+        partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old
+    ]
     return packed, copies
 
 

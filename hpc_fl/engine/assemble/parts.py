@@ -86,8 +86,8 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
 
     factory = load_built_in(section.made_by) if section.made_by else getattr(home, section.name)
     parameters = signature(factory).parameters
-    passed = {name: run[name] for name in run.keys() & parameters.keys()}
-    return partial(factory, **passed | section.options())
+    accepted = {name: run[name] for name in run.keys() & parameters.keys()}
+    return partial(factory, **accepted | section.options())
 
 
 def read_data(
