@@ -49,6 +49,7 @@ inline Signed sign_bytes(const F* x) {
     const uint16x8_t second = vuzp2q_u16((uint16x8_t)x[2], (uint16x8_t)x[3]);
     return (Signed)vuzp2q_u8((uint8x16_t)first, (uint8x16_t)second);
 }
+inline Codes byte_magnitudes(Codes x) { return (Codes)vabsq_s8((Signed)x); }
 inline Codes in_order(Codes x) { return x; }
 inline Packed pack_fours(Codes x) { return vmovn_u16(vsraq_n_u16((uint16x8_t)x, (uint16x8_t)x, 4)); }
 inline I unpack(const uint8_t* x, Codes bytes, U bits) {

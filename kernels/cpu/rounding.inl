@@ -137,6 +137,13 @@ inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
         pack(bytes, width, codes, codes + TURN / 8 * width);
 }
 
+// Returns the magnitudes of signed bytes. It negates them as unsigned ones, because a refused block may hold -128.
+template <typename = Replaceable>
+inline Codes byte_magnitudes(Codes x) {
+    const Codes negated = -x;
+    return x < negated ? x : negated;
+}
+
 // Encodes the block x with evenly spaced levels up to the magnitude `top`, and overwrites it with its decoded values.
 // The levels have the elements' signs, so that a level of 0 decodes to the +0 that a receiver's sum has.
 [[gnu::always_inline]] inline void round_evenly(F (&x)[NEAREST_BLOCK / W], uint32_t top, int width, uint8_t* codes,
@@ -154,8 +161,7 @@ inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
         I q[4];
         for (int i = 0; i < 4; ++i)
             q[i] = __builtin_convertvector(turn[i] * inverse + with_sign(F{} + 0.5f, turn[i]), I);
-        const Signed levels = (Signed)narrow(q);
-        write_codes((Codes)(levels < 0 ? -levels : levels), turn, width, codes + first * W / 8 * width);
+        write_codes(byte_magnitudes(narrow(q)), turn, width, codes + first * W / 8 * width);
         for (int i = 0; i < 4; ++i) turn[i] = __builtin_convertvector(q[i], F) * scale;
     }
 }
