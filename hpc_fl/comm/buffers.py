@@ -37,9 +37,8 @@ def unusable_buffer_error(
     buf: object, why: str, kind: type[TransportError] = TransportError
 ) -> TransportError:
     """Return the error for a buffer that cannot be sent, naming its type, dtype and shape."""
-    details = [
-        f"{name} {value}" for name in ("dtype", "shape") if (value := getattr(buf, name, None)) is not None
-    ]
+    attributes = {name: getattr(buf, name, None) for name in ("dtype", "shape")}
+    details = [f"{name} {value}" for name, value in attributes.items() if value is not None]
     return kind(f"cannot exchange a {' '.join([type(buf).__name__, *details])}: {why}")
 
 
@@ -88,7 +87,11 @@ def check_rank(rank: int, size: int, what: str) -> None:
 
 
 def check_length(what: str, received: int, expected: int, shorter: Shorter) -> None:
-    """Raise TransportError if a message of `received` bytes is too long, or too short under `shorter`."""
+    """Raise TransportError if a message of `received` bytes is too long, or too short under `shorter`.
+
+    `shorter` says which messages of fewer than `expected` bytes are allowed: "any", only an "empty" one, or
+    "no" such message.
+    """
     is_too_short = received < expected and (shorter == "no" or (shorter == "empty" and received))
     if received > expected or is_too_short:
         raise TransportError(
@@ -189,7 +192,7 @@ def host_array(buf: Buffer, *, written: bool = False) -> npt.NDArray[Any]:
         raise unusable_buffer_error(buf, "it is not contiguous; pass x.contiguous()")
     torch = sys.modules["torch"]
     plain = buf.detach()
-    if buf.dtype == torch.bfloat16:
+    if buf.dtype == torch.bfloat16:  # NumPy has no such dtype.
         plain = plain.view(torch.int16)
     array: npt.NDArray[Any] = plain.numpy()
     return array

@@ -35,6 +35,7 @@ def verify_shared_key(transport: Transport, path: Path | None) -> None:
     """
     if os.environ.get(VARIABLE):
         path = Path(os.environ[VARIABLE])
+    # A rank without a usable key still takes part in both allgathers, and raises only after them.
     key, problem = (b"", "") if path is None else _read_key(path)
 
     # Every rank contributes a fresh challenge, so that an old response cannot be replayed. A challenge's
@@ -65,6 +66,10 @@ def verify_shared_key(transport: Transport, path: Path | None) -> None:
 
 
 def _response(key: bytes, rank: int, all_challenges: bytes) -> bytes:
+    """Return a rank's HMAC of the challenges. Without a key it is random, and so matches no other rank's.
+
+    The rank is part of the message, so that one rank cannot repeat the response of another.
+    """
     return digest(key or secrets.token_bytes(_SIZE), rank.to_bytes(4) + all_challenges, "sha256")
 
 

@@ -50,6 +50,7 @@ def broadcast_bytes(
     if limit is not None and not 0 <= length[0] <= limit:
         raise OverflowError(f"it has {length[0]:,} bytes, and the limit is {limit:,}")
 
-    buf = np.frombuffer(bytearray(data or int(length[0])), np.uint8)  # zeros on the other ranks
+    # The root gets a writable copy of its data. The other ranks have none, and get that many zero bytes.
+    buf = np.frombuffer(bytearray(data or int(length[0])), np.uint8)
     transport.broadcast(buf, root)
     return buf.tobytes()

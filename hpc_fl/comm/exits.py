@@ -77,7 +77,8 @@ class _Exit(SystemExit):
         value = super().__getattribute__(name)
         if name == "code" and sys._getframe().f_back is None:  # Python itself asks, in order to exit.
             for process, listener in _listeners:
-                if process == os.getpid():
+                if process == os.getpid():  # A forked child has inherited its parent's listeners.
+                    # As in Python, None stands for 0, and a message for a failure.
                     exit_code = (value or 0) if isinstance(value, int | None) else EXIT_FAILURE
                     listener(exit_code)
         return value

@@ -38,6 +38,7 @@ def gpu_use(devices: Iterable[torch.device]) -> GpuUse:
 
 def shared_gpus(ranks: Sequence[GpuUse]) -> Iterator[tuple[str, bool]]:
     """Yield a sentence about each GPU that several ranks use, and whether another GPU of its host idles."""
+    # users[host][uuid] lists the ranks that compute on that GPU.
     users: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
     for rank, use in enumerate(ranks):
         for uuid in use["gpus"]:

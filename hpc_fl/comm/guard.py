@@ -1,6 +1,7 @@
 """Early termination of a job: aborting all ranks when one fails, and stopping gracefully on a signal.
 
-Only the standard library is imported at module level.
+If the sites' data are private, the transport has a gate (:mod:`hpc_fl.comm.gate`), and the text of an error
+must then stay at its site. Only the standard library is imported at module level.
 """
 
 import logging
@@ -107,6 +108,7 @@ def end_job_on_uncaught_errors(transport: "Transport") -> None:
 
 def drops_out(error: BaseException) -> bool:
     """Return whether an uncaught exception has interrupted elastic training, and so ends only this rank."""
+    # An elastic call marks an exception that passes through it with the attribute left_elastic_call.
     in_training = ELASTIC_LOOPS or any(
         hasattr(raised, "left_elastic_call") for raised in (error, error.__cause__)
     )
@@ -159,10 +161,12 @@ def _share_of_report(transport: "Transport", agreement: "Transport", error: Base
     from hpc_fl.comm.control import allgather_integers
     from hpc_fl.comm.gate import gate_of
 
-    if getattr(transport, "apart", False):
+    if getattr(transport, "apart", False):  # Each site has a console of its own, as over TLS.
         return text
-    if gate_of(transport) is None:
+    if gate_of(transport) is None:  # The ranks have agreed on the whole text, so rank 0 prints it for all.
         return "" if transport.rank else text
+
+    # Behind a gate they have agreed only on the error's class, and their texts may differ.
     if transport.local_size == transport.size:  # All print to one console, which shows each text once.
         digests = allgather_integers(agreement, _digest(text))[:, 0].tolist()
         if digests.index(_digest(text)) < transport.rank:

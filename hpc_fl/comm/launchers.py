@@ -108,12 +108,13 @@ def _innermost_launch() -> tuple[Launch | None, str]:
         mpi = None
         marker = ""
 
+    # A launch through torch takes precedence over MPI's only if it is the inner one of the two.
     for torch_launch in filter(None, (_from_torch_variables(), _from_default_group())):
         if mpi is not None and not _is_inside(torch_launch, mpi, marker):
             continue
         if torch_launch.size > 1:
             return torch_launch, ""
-        if torch_launch.by == TORCHRUN:
+        if torch_launch.by == TORCHRUN:  # Its single process counts as started directly, even inside MPI.
             mpi = None
             marker = ""
     return mpi, marker
@@ -267,7 +268,7 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
     if torch.by == TORCH_SCRIPT or (torch.by == TORCH_VARIABLES and process == os.getpid()):
         # The script has grouped MPI's ranks, for example by node, unless it has started processes itself.
         return torch.size > mpi.size or _is_pool_worker()
-    if environment:
+    if environment:  # torch's launcher is the inner one if it was itself started as an MPI rank.
         return marker in environment
     return torch.by == TORCHRUN
 
@@ -275,6 +276,7 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
 def torch_launcher_process() -> tuple[int, Mapping[str, str]]:
     """Return the id and environment of the process that set RANK. The environment is empty if unreadable."""
     current_values = [os.environ.get(name) for name in ("RANK", "WORLD_SIZE")]
+    # The nearest process in the lineage that did not start with these values is the one that has set them.
     for process, environment in lineage(os.getpid()):
         if [environment.get(name) for name in ("RANK", "WORLD_SIZE")] != current_values:
             return process, environment

@@ -28,7 +28,7 @@ def cache_path(question: str) -> Path | None:
     result is None if the user has neither that variable nor a home folder.
     """
     folder = user_folder("XDG_CACHE_HOME", ".cache")
-    return folder and folder / "hpc_fl" / f"{question}.json"
+    return None if folder is None else folder / "hpc_fl" / f"{question}.json"
 
 
 class CachedMeasurement:
@@ -67,7 +67,7 @@ class CachedMeasurement:
 
 def _read(path: Path | None) -> dict[str, Any]:
     try:
-        loaded = path and json.loads(path.read_text())
+        loaded = None if path is None else json.loads(path.read_text())
     except (OSError, ValueError):
         return {}
     return loaded if isinstance(loaded, dict) else {}

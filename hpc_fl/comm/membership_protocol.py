@@ -1,4 +1,8 @@
-"""The JSON messages between the workers and the coordinator. Only the standard library is imported."""
+"""The JSON messages between the workers and the coordinator of an elastic run.
+
+A generation is one fixed group of workers, and lasts until a worker joins or is lost. A commit is a snapshot
+in memory to which the workers can roll back. Only the standard library is imported.
+"""
 
 from __future__ import annotations
 

@@ -51,6 +51,7 @@ class HostMirror:
     def upload(self) -> "HostMirror":
         """Start copying ``host`` to the tensor. ``host`` must not be written before :meth:`wait`."""
         for part, host in self._pairs():
+            # A different dtype is copied to the device as it is, so that the conversion runs there.
             source = host if host.dtype == part.dtype else host.to(part.device, non_blocking=True)
             part.copy_(source, non_blocking=True)
         return self._record()
@@ -61,6 +62,7 @@ class HostMirror:
             self._events.pop().synchronize()
 
     def _pairs(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Pair each device's part of the tensor with the view of ``host`` that mirrors it."""
         parts = parts_of(self._tensor)
         if not isinstance(self._tensor, MultiDeviceTensor):
             return zip(parts, [self.host], strict=True)

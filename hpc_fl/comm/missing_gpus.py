@@ -83,6 +83,7 @@ def unused_gpu_warnings(causes: Sequence[str]) -> list[str]:
 
 
 def _slurm_gives(variables: Sequence[str]) -> bool:
+    """Return whether any of these Slurm variables names a GPU, or holds a count above 0."""
     values = {name: value for name in variables if (value := os.environ.get(name))}
     return any(name in _ID_LISTS or value.rpartition(":")[2] != "0" for name, value in values.items())
 

@@ -21,7 +21,8 @@ def with_gate(transport: Transport, gate: Gate | None = None) -> Transport:
     if isinstance(transport, GatedTransport):
         return transport
     gate = gate or Gate()
-    if (watch := getattr(transport, "watch_control", None)) is not None:  # frames of the transport's own
+    # The TLS transport also sends control frames by itself. They bypass the view, so it reports each one.
+    if (watch := getattr(transport, "watch_control", None)) is not None:
         watch(lambda name, nbytes: gate.count(CONTROL_FRAMES.get(name, CONNECTION), None, nbytes))
     return GatedTransport(transport, gate)
 

@@ -35,6 +35,7 @@ def prints_at_site(transport: Transport) -> bool:
     if gate_of(transport) is None or transport.rank == 0 or transport.local_size == transport.size:
         return True
     launch = launched()
+    # A transport is "apart" if each site has started its own process, as over TLS.
     return getattr(transport, "apart", False) or launch is None or launch.needs_torch
 
 

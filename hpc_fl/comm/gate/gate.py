@@ -102,6 +102,7 @@ class Gate:
             self.open_log().add_outside_rounds({"updates": updates, "phase": phase, "messages": messages})
 
     def _admit_undeclared(self) -> None:
+        """Refuse a message without a kind, or else warn once for each line of code that sends one."""
         sender = _sender()
         advice = "Send it through hpc_fl.comm.gate.declare(transport, kind)."
         if self.refuse_undeclared:

@@ -68,6 +68,7 @@ class GatedTransport:
             self.gate.admit(self.kind, self._protection, nbytes)
 
     def _synchronise(self, nbytes: int = 0) -> None:
+        """Count a call that only synchronises the ranks. The gate never refuses one."""
         if self.size > 1:
             self.gate.count(SYNCHRONISATION, None, nbytes)
 
@@ -102,6 +103,8 @@ class GatedTransport:
         return inner._replace(start=self._admitting(_nbytes(buf), inner.start))
 
     def _admitting(self, nbytes: int, send: Callable[[], None]) -> Callable[[], None]:
+        """Return ``send`` wrapped so that each of its calls first asks the gate."""
+
         def admit_and_send() -> None:
             self.admit(nbytes)
             send()

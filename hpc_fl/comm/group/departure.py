@@ -39,6 +39,7 @@ def announce_departure(transport: Transport) -> None:
     connections, so that only ranks that still need it fail.
     """
     codes: set[int] = set()
+    # The script's top-level frame shows at the exit whether the script ran to its end or raised.
     *_, (outermost_frame, _) = traceback.walk_stack(sys._getframe())
 
     def announce() -> None:
@@ -48,7 +49,7 @@ def announce_departure(transport: Transport) -> None:
         groups = set(PARTY_GROUPS)
         # A script that has succeeded may still have an exit handler that meets all ranks in a barrier.
         if EXIT_OK not in codes and not _has_returned(outermost_frame):
-            groups.update(dist.distributed_c10d._world.pg_map)
+            groups.update(dist.distributed_c10d._world.pg_map)  # all groups that torch has registered
         for group in with_subgroups(groups):
             _close_connections(group)
 
@@ -58,7 +59,8 @@ def announce_departure(transport: Transport) -> None:
 
 def _has_returned(frame: FrameType) -> bool:
     """Return whether a frame that has ended did so without an exception."""
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN")
+    last_opcode = frame.f_code.co_code[frame.f_lasti]
+    return dis.opname[last_opcode].startswith("RETURN")
 
 
 def _close_connections(group: dist.ProcessGroup) -> None:

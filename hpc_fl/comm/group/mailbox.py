@@ -78,7 +78,8 @@ class Mailbox:
     def deliver(self, alltoall: Callable[..., Request], ranks: int, device: torch.device) -> Phases[int]:
         """Move all ranks' queued messages, and return the bytes of framing sent. Every rank must run this.
 
-        ``alltoall`` launches that collective, as :meth:`GroupTransport.launch` does, from ``device``.
+        ``alltoall`` launches that collective, as :meth:`GroupTransport.launch` does, from ``device``. The
+        generator yields while a collective is in flight: ``SOON`` for the short one, and None for the data.
         """
         # Both tables of sizes are (ranks, 2): the number of messages, and the bytes of the row.
         rows, outgoing_sizes = self._pack(ranks, device)
@@ -94,11 +95,12 @@ class Mailbox:
         request.wait()
 
         self._unpack(torch.split(received, lengths), counts)
+        # The framing is an entry for each other rank in the first all-to-all, and one for each message.
         return _ENTRY_BYTES * (ranks - 1 + int(outgoing_sizes[:, 0].sum()))
 
     def _pack(self, ranks: int, device: torch.device) -> tuple[Tensor, np.typing.NDArray[np.int64]]:
         """Empty the queues. Return the joined rows, and each row's number of messages and of bytes."""
-        parts = [torch.empty(0, dtype=torch.uint8)]
+        parts = [torch.empty(0, dtype=torch.uint8)]  # torch.cat needs a tensor even if nothing is queued.
         sizes = np.zeros((ranks, 2), np.int64)
         for dest, queued in sorted(self._queued.items()):
             table = torch.tensor([(tag, len(message)) for tag, message in queued]).view(-1).view(torch.uint8)
@@ -109,10 +111,12 @@ class Mailbox:
         return torch.cat([part.to(device) for part in parts]), sizes
 
     def _unpack(self, rows: tuple[Tensor, ...], counts: list[int]) -> None:
+        """Deliver the ``counts[source]`` messages in each ``rows[source]``, and fill the posted receives."""
+        # The tables of all rows are joined, so that a single copy brings them to the host.
         tables = torch.cat([row[: _ENTRY_BYTES * count] for row, count in zip(rows, counts, strict=True)])
         entries = iter(tables.cpu().numpy().view(np.int64).reshape(-1, 2).tolist())
         for source, (row, count) in enumerate(zip(rows, counts, strict=True)):
-            start = _ENTRY_BYTES * count
+            start = _ENTRY_BYTES * count  # The messages follow the row's table.
             for _ in range(count):
                 tag, length = next(entries)
                 self._delivered[source, tag].append(row[start : start + length])

@@ -22,7 +22,9 @@ _SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.P
 )
 """The subgroups of each group, by their ranks. They live as long as their parent."""
 _CONSTRUCTED: Final = ("GLOO", "NCCL")
+"""The backends of which :func:`_construct` can make a subgroup without ``new_group``."""
 _TWIN: Final = "the gloo group of all ranks"
+"""The key in ``_SUBGROUPS`` of the group that :meth:`Members.on_host` returns."""
 _LAZY_GLOO: Final = "TORCH_GLOO_LAZY_INIT"
 """With this variable, gloo tells connections apart by the peer's rank, so groups cannot share a device."""
 
@@ -126,7 +128,7 @@ def _construct(
             copies[kind] = _copy_backend(
                 backend, PrefixStore(kind, store), rank, len(ranks), name, _timeout(group)
             )
-        if backend is group:
+        if backend is group:  # The script has passed a bare backend as its group, so the subgroup is one too.
             return cast("dist.ProcessGroup", copies[kind])
         backend_type = getattr(dist.ProcessGroup.BackendType, kind)
         subgroup._set_default_backend(backend_type)

@@ -53,6 +53,7 @@ def transport_on(
     if group not in _MEMBERS:
         # The ranks exchange a hash of their host's name and a random number. Rank 0's number names the group.
         host_hash = blake2b((host or socket.gethostname()).encode(), digest_size=7).digest()
+        # The hosts are not known yet, so a provisional transport assumes that all ranks share one.
         unplaced = GroupTransport(group, Members([0] * group.size(), ""), device)
         table = allgather_integers(unplaced, int.from_bytes(host_hash, "little"), randbits(62))
         _MEMBERS[group] = Members(table[:, 0].tolist(), f"hpc_fl-{table[0, 1]:x}")
@@ -107,6 +108,7 @@ class GroupTransport(Transport):
 
         self._takes_host_memory = "cpu" in backends_of(group)
         on_gpu = torch.cuda.is_available() if device is None else device.type == "cuda"
+        # A group with both backends uses NCCL only if the caller's tensors are on a GPU.
         self.nccl = uses_nccl(group) and (on_gpu or not self._takes_host_memory)
         self.device = _HOST
         if self.nccl:
@@ -163,6 +165,7 @@ class GroupTransport(Transport):
         """Return :meth:`launch` as a function. For GPU tensors under NCCL, it may be called repeatedly."""
         source = self._for_backend(_bytes_of(send))
         target = _bytes_of(recv)
+        # The backend writes on the source's device. The request copies from there to a target elsewhere.
         landing = target if target.device == source.device else source.new_empty(target.numel())
         is_short = source.is_cpu and target.numel() <= _SHORT_BYTES
 
@@ -173,7 +176,8 @@ class GroupTransport(Transport):
             return partial(self._start, kind, method, arguments, target, *ring_traffic)
 
         if kind == "allgather":
-            source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
+            # A short allgather runs as an all-to-all, which takes one hop. gloo's ring takes one per rank.
+            source = source.repeat(self.size)
         sizes = send_bytes or [source.numel() // self.size] * self.size
         off_rank_bytes = source.numel() - sizes[self.rank]
         off_node_bytes = source.numel() - sum(map(sizes.__getitem__, self._local))
@@ -185,7 +189,11 @@ class GroupTransport(Transport):
     def _start(
         self, what: str, method: str, arguments: tuple[Any, ...], target: Tensor, sent: float, link: float
     ) -> Request:
-        """Count and launch a collective whose first argument gets the result for ``target``."""
+        """Call the group's ``method(*arguments)``, and add ``sent`` and ``link`` to the traffic.
+
+        The first argument is the output tensor, or a list of it. If that tensor is not ``target``, waiting
+        for the request copies it there. ``what`` names the collective in errors.
+        """
         self.traffic.sent += sent
         self.traffic.link += link
         landing = arguments[0][0] if isinstance(arguments[0], list) else arguments[0]
@@ -213,7 +221,10 @@ class GroupTransport(Transport):
         return tensor.cpu() if self._takes_host_memory else tensor.cuda()  # The backend is "cuda:gloo".
 
     def _ring(self, nbytes: float) -> tuple[float, float]:
-        """Return the :class:`Traffic` of a collective around a ring, which leaves each node once."""
+        """Return the (sent, link) bytes of a rank that sends ``nbytes`` around a ring. See :class:`Traffic`.
+
+        The ring leaves each node once, and the node's ranks share the bytes on that link equally.
+        """
         link_bytes = nbytes / self.local_size if self.local_size < self.size else 0.0
         return nbytes, link_bytes
 
@@ -221,6 +232,7 @@ class GroupTransport(Transport):
         target = _tensor_of(buf)
         options = dist.AllreduceOptions()
         options.reduceOp = getattr(dist.ReduceOp, _OPERATIONS[op])
+        # A ring allreduce is a reduce-scatter and an allgather, each of (size - 1) / size of the buffer.
         nbytes = self._ring(2 * (self.size - 1) / self.size * target.nbytes)
         return self._start("allreduce", "allreduce", ([self._for_backend(target)], options), target, *nbytes)
 
@@ -278,6 +290,7 @@ class GroupTransport(Transport):
         """See Transport. The ranks keep their order, as in torch's subgroups, which are created only once."""
         table = allgather_integers(self, color, known_groups())
         colors = table[:, 0]
+        # torch's new_group works only if all ranks know the same number of groups.
         may_register = bool((table[:, 1:] == table[0, 1:]).all())
         parts = [np.flatnonzero(colors == part_color).tolist() for part_color in np.unique(colors)]
         if len(parts) == 1:

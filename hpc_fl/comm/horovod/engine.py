@@ -83,7 +83,8 @@ def flat_tensor(buf: Buffer, word: str | None = None) -> "Tensor":
 
 def horovod_error(what: str, error: Exception) -> TransportError:
     """Return a TransportError for the operation `what`, with the first line of Horovod's error."""
-    return TransportError(f"{what} failed: {str(error).strip().partition(chr(10))[0]}")
+    first_line = str(error).strip().partition("\n")[0]
+    return TransportError(f"{what} failed: {first_line}")
 
 
 def _require_running(hvd: Any) -> None:
@@ -113,6 +114,7 @@ class HorovodRequest:
 
     def wait(self, timeout: float | None = None) -> None:
         limit = self.limit if timeout is None else timeout
+        # The stall detector reads these counters to see in which call a rank waits.
         self.calls.others += 1
         self.calls.under_way = self.what
         try:

@@ -122,6 +122,8 @@ class HorovodTransport:
     def _submit(
         self, what: str, call: Callable[..., int], *args: Any, finish: Finish = None, **more: Any
     ) -> HorovodRequest:
+        """Start the asynchronous Horovod function `call`. `finish` gets its result when it completes."""
+        # Horovod matches the ranks' operations by name.
         name = f"{self._prefix}/{next(self._operations)}"
         what = f"rank {self.rank}: {what}"
         try:
@@ -138,7 +140,7 @@ class HorovodTransport:
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         operation = getattr(self._hvd, _OPS[op])
         try:
-            self._messages.reduced(buf)
+            self._messages.reduced(buf)  # only to validate the buffer
         except operations.TooLarge:
             return RequestGroup([self.iallreduce(piece, op) for piece in operations.pieces(buf)])
         if buffers.dtype_name(buf) not in _REDUCED:
@@ -204,6 +206,7 @@ class HorovodTransport:
             return
 
         def place(got: tuple[Any, Any]) -> None:
+            """Copy Horovod's result, (elements, count from each rank), into the receive buffer."""
             received = got[0]
             actual_counts = got[1].tolist()
             if actual_counts != list(recv_counts):
@@ -229,6 +232,7 @@ class HorovodTransport:
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
 
+        # Each colour collects its (key, rank) pairs. As in MPI, they give the order of the new ranks.
         groups: dict[int, list[tuple[int, int]]] = {}
         for rank, (rank_color, rank_key) in enumerate(allgather_integers(self._mpi, color, key).tolist()):
             groups.setdefault(rank_color, []).append((rank_key, rank))
@@ -237,6 +241,7 @@ class HorovodTransport:
             for group_color in sorted(groups)
         }
 
+        # Horovod needs every rank to add every process set, so the loop covers the other colours too.
         has_all_ranks = len(self._members) == self._hvd.size()
         if has_all_ranks:
             for ranks in members.values():

@@ -38,6 +38,7 @@ def main() -> int:
 
     libc = ctypes.CDLL(None)
     ordered_signals = set[int]()
+    # The worker notes in this in-memory file what it is doing, so that a report of its death can say so.
     activity = libc.memfd_create(b"activity", 0)  # conda-forge's Python has no os.memfd_create.
     job["variables"][job["activity_variable"]] = f"/proc/{os.getpid()}/fd/{activity}"
     try:
@@ -51,7 +52,7 @@ def main() -> int:
         _write(2, f"hpc-fl: {problem}: {error}. Every host needs both, at these paths.\n".encode())
         return _CANNOT_START
 
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The worker must outlive a lost ssh connection.
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
         signal.signal(signum, lambda number, _: worker.send_signal(number))
     ended = threading.Event()
@@ -69,7 +70,7 @@ def main() -> int:
     ended.set()
     for thread in relays:
         thread.join()
-    if code < 0 and -code not in ordered_signals:
+    if code < 0 and -code not in ordered_signals:  # Popen reports a death by signal N as -N.
         clause = os.pread(activity, _CHUNK, 0).partition(b"\n")[0].decode(errors="replace")
         _write(2, f"{job['name']} {describe_kill(-code, clause)}\n".encode())
     return code if code >= 0 else 128 - code
@@ -99,7 +100,7 @@ def _signal_group(group: int, signum: int) -> None:
 def _chunks(pipe: IO[bytes], ended: threading.Event) -> Iterator[bytes]:
     """Yield a pipe's data until it is closed, or is empty after the worker has ended."""
     while True:
-        had_ended = ended.is_set()
+        had_ended = ended.is_set()  # Read before the poll, so that the worker's last output is not missed.
         if select.select([pipe], [], [], _POLL_SECONDS)[0]:
             if not (chunk := os.read(pipe.fileno(), _CHUNK)):
                 return

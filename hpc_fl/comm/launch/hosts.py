@@ -13,6 +13,7 @@ from typing import Final, Literal
 from hpc_fl.errors import ConfigError
 
 _ENTRY: Final = re.compile(r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)0*([1-9]\d*))?(?:\s+max.slots\s*=\s*\d+)?")
+"""Matches ``h1``, ``h1:2`` or ``h1 slots=2``, and ignores ``max_slots``. The groups are host and slots."""
 _SCONTROL_SECONDS: Final = 60.0
 
 
@@ -97,7 +98,7 @@ def slurm_hosts(workers: int | None) -> list[Host]:
         per_node, remainder = divmod(workers or nodes, nodes)
         tasks = [per_node + 1 if index < remainder else per_node for index in range(nodes)]
 
-    if nodes == 1 and "SLURMD_NODENAME" in os.environ:
+    if nodes == 1 and "SLURMD_NODENAME" in os.environ:  # This process already runs on the only node.
         return [this_host(tasks[0])]
     described = _scontrol("--oneliner", "show", "node", os.environ["SLURM_JOB_NODELIST"])
     named_nodes = re.findall(r"^NodeName=(\S+) .*?NodeAddr=(\S+)", described, re.MULTILINE)
@@ -129,7 +130,8 @@ def place_workers(hosts: Sequence[Host], ranks: int | None, spares: int) -> list
         ConfigError: If there are too few slots.
     """
     places = [Place(host, index) for host in hosts for index in range(host.slots)]
-    needed = (ranks or max(1, len(places) - spares)) + spares
+    rank_count = ranks or max(1, len(places) - spares)
+    needed = rank_count + spares
     if needed > len(places):
         raise ConfigError(
             f"-n, --spares: {needed - spares} + {spares} workers need {needed} slots, but the hosts have "

@@ -89,6 +89,7 @@ class MpirunJob:
         if trouble is not None:
             self._terminate(process)
             process.wait()
+            # mpirun has just been terminated from here, so its own exit code says nothing about the job.
             return self._exit_code(0, roll) if self._survived(roll) else self._failed(trouble)
         return self._exit_code(process.wait(), roll)
 

@@ -1,7 +1,7 @@
 """Marker files with which ranks tell the launcher that MPI started, that they exited, or why they failed.
 
-Under ULFM, mpirun reports none of this: it hangs if a rank dies before MPI has started, and returns 0 if a
-signal kills a rank. Only the standard library is imported.
+Under ULFM, MPI's fault tolerance, mpirun reports none of this: it hangs if a rank dies before MPI has
+started, and returns 0 if a signal kills a rank. Only the standard library is imported.
 """
 
 import atexit
@@ -44,7 +44,7 @@ def sign_in(rank: int) -> None:
         return
     try:
         os.close(os.open(f"{folder}/{_IN}{rank}", os.O_CREAT | os.O_EXCL))
-    except FileExistsError:
+    except FileExistsError:  # This rank has signed in before.
         return
     except OSError as error:
         raise TransportError(
@@ -99,6 +99,7 @@ class RollCall:
         ranks = self.not_ended()
         lines = [f"{format_ranks(ranks)} did not exit normally: killed or crashed"] if ranks else []
         started = sorted(set(ranks).difference(self.not_started()))
+        # A rank's sign-in marker is also the file in which it notes what it is doing.
         notes = {rank: (self.folder / f"{_IN}{rank}").read_text().partition("\n")[0] for rank in started}
         return "\n".join([*lines, *(f"rank {rank} ended {note}" for rank, note in notes.items() if note)])
 

@@ -1,5 +1,6 @@
 """Starting a program with mpirun on several ranks of this machine or of the Slurm allocation.
 
+ULFM (User-Level Failure Mitigation) is the mode of Open MPI in which a job survives the death of a rank.
 Only the standard library is imported, because every run pays for the launcher's start-up.
 """
 
@@ -190,7 +191,7 @@ def mpirun_command(
         defaults = _open_mpi_options(major, oversubscribed, with_ulfm)
     if "--bind-to" in options:  # mpirun wants it once
         position = defaults.index("--bind-to")
-        del defaults[position : position + 2]
+        del defaults[position : position + 2]  # our own option and its value
     executable = mpirun if major else _signalable(mpirun)
     return [str(executable), *rank_options, *defaults, *options, *program]
 
@@ -249,6 +250,7 @@ def with_all_gpus(variables: Mapping[str, str]) -> dict[str, str]:
     node's first GPU. cluster/slurm/job.sh does the same for batch jobs.
     """
     gpus_per_task = variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2]
+    # The variable above may read "a100:2". This one may read "2(x3),1", for nodes with 2, 2, 2 and 1 tasks.
     tasks = re.findall(r"(?:^|,)(\d+)", variables.get("SLURM_TASKS_PER_NODE", ""))
     if not (gpus_per_task.isdecimal() and tasks):
         return dict(variables)
@@ -306,6 +308,7 @@ def launch(
     command = mpirun_command(ranks, program, ulfm=ulfm, options=options)
     job = MpirunJob(survives=survives, asks=asks)
     with handling_signals(job.on_signal), TemporaryDirectory(prefix="hpc_fl-") as folder:
+        # Only a job under ULFM needs its ranks tracked. The program's own arguments are not searched.
         watched = "--with-ft" in command[: -len(program)]
         watched_ranks = (ranks or 0) if watched else 0
         roll = RollCall(Path(folder), watched_ranks)
@@ -383,6 +386,7 @@ def run_program(
     exported = sorted({*exports, *forwarded})
 
     if major := open_mpi_major(find_mpirun()):
+        # Open MPI 5, the first version with ULFM, has also renamed the option that labels the output.
         options += ["--output", "rank"] if major >= _ULFM_SINCE else ["--tag-output"]
         # A variable that --mpi-args exports keeps the value that it has there.
         user_exports = {

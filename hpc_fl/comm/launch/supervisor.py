@@ -129,6 +129,7 @@ class Supervisor:
 
     def _start_agents(self) -> None:
         """Start the agents whose turn has come. ssh reads its input only once it has logged in."""
+        # Count the logins in progress on each host. Every other agent that was spawned has finished starting.
         logins = Counter[Host]()
         for slot in self._starting.keys() & self._running.keys():
             if self._starting[slot].host.via == "ssh" and _has_unread_input(self._running[slot]):
@@ -140,7 +141,8 @@ class Supervisor:
             is_due = slot not in self._running and start.at <= time.monotonic()
             if is_due and logins[start.host] < _LOGINS_AT_ONCE:
                 logins[start.host] += 1
-                start.at, start.attempts = time.monotonic(), start.attempts + 1
+                start.at = time.monotonic()
+                start.attempts += 1
                 self._running[slot] = self._spawn(start.host)
                 self._tell(slot, start.job)
 
@@ -161,7 +163,7 @@ class Supervisor:
             ) from error
 
     def _retries(self, slot: int, code: int) -> bool:
-        """Return whether a slot whose process has ended gets another attempt to log in."""
+        """Schedule another login for a slot whose process has ended, if it gets one. Return whether so."""
         start = self._starting.pop(slot, None)
         now = time.monotonic()
         if start is None or start.host.via != "ssh" or code != SSH_FAILED:
@@ -227,8 +229,10 @@ class Supervisor:
 
 
 def _has_unread_input(process: "subprocess.Popen[bytes]") -> bool:
+    """Return whether a process has left bytes in its input pipe, or has closed that pipe."""
     assert process.stdin is not None
     # A process that has closed its input before the job was written leaves an empty pipe, with an error.
     poller = select.poll()
-    poller.register(process.stdin, 0)
+    poller.register(process.stdin, 0)  # With no events asked for, poll reports only errors.
+    # FIONREAD returns the number of bytes in the pipe, as the 4 bytes of a C int.
     return any(ioctl(process.stdin, FIONREAD, bytes(4))) or bool(poller.poll(0))

@@ -73,7 +73,9 @@ class Watchdog:
     def _check_stuck_in_finalize(self, living: list[str]) -> str | None:
         """Return a message if all survivors have finished, but hang in MPI_Finalize because a rank died."""
         missing = self._roll.not_ended()
-        ranks = set(map(_rank_of_process, living)) if 0 < len(missing) < self._roll.ranks else set()
+        some_have_finished = 0 < len(missing) < self._roll.ranks
+        ranks = set(map(_rank_of_process, living)) if some_have_finished else set()
+        # Every living process must be a known rank (not None) that has already signed out.
         survivors_finished = bool(ranks) and ranks.isdisjoint({None, *missing})
         if self._duration("stranded", survivors_finished) <= _FINALIZE_SECONDS:
             return None

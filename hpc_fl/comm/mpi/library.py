@@ -21,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 _CRAY_SWITCH: Final = "MPICH_GPU_SUPPORT_ENABLED"
 _GTL: Final = "/libmpi_gtl_"
+"""The start of the file name of Cray's GPU transport library."""
 _NO_GTL: Final = (
     "mpi4py is not linked to Cray MPICH's GPU transport library (GTL), so GPU tensors pass through the host. "
     "Load your GPUs' craype-accel module, and run: "
@@ -62,6 +63,7 @@ def initialise() -> None:
     import mpi4py
 
     provide_home()
+    # Importing mpi4py.MPI would start MPI. That is put off here until Cray's switch has been checked below.
     deferred = (
         os.environ.get(_CRAY_SWITCH) == "1" and "mpi4py.MPI" not in sys.modules and mpi4py.rc.initialize
     )
@@ -121,7 +123,8 @@ def supports_gpus() -> bool:
         # The parameter lists the components to use or, after a ^, the components to exclude.
         selection = _mca("coll")
         is_named = not _COPYING_COMPONENTS.isdisjoint(selection.removeprefix("^").split(","))
-        if selection and is_named == selection.startswith("^"):
+        is_excluded = is_named if selection.startswith("^") else not is_named
+        if selection and is_excluded:
             return False  # Without that component, Open MPI reduces device memory with host code.
     elif _is_cray():
         return os.environ.get(_CRAY_SWITCH) == "1" and _GTL in _mapped_files()

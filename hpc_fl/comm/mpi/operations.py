@@ -44,7 +44,9 @@ from hpc_fl.errors import DeadRanksError, TransportError
 Message = tuple[Any, ...]
 
 _TYPED: Final = {np.dtype(name): MPI.Datatype.fromcode(np.dtype(name).char) for name in REDUCIBLE}
+"""The MPI datatype in which a buffer is reduced, by its dtype."""
 _MOVED: Final = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T, 16: MPI.C_DOUBLE_COMPLEX}
+"""The MPI datatype in which a buffer is only copied, by the bytes of an element."""
 _CACHE_SIZE: Final = 1024
 _abandoned: Final[list[object]] = []
 """Requests whose wait failed or timed out. They are kept alive because MPI may still use their buffers."""
@@ -77,6 +79,7 @@ class Messages:
         if not isinstance(buf, np.ndarray):
             return self._tensor(buf, self._reduced)
         datatype = _TYPED.get(buf.dtype)
+        # carray means C-contiguous, aligned and writable.
         if datatype is None or not buf.flags.carray or buf.size > MAX_ELEMENTS:
             raise self._buffer_error(buf, written=True, reduced=True)
         return buf, datatype
@@ -137,7 +140,7 @@ class Messages:
         tensor: Any = buf
         direct = self._direct_device and is_tensor(tensor) and tensor.is_cuda and not is_split(tensor)
         if not (direct and tensor.is_contiguous()):
-            host_array(buf, written=written)
+            host_array(buf, written=written)  # raises for a wrong device, layout or type
         if reduced:
             check_reducible(buf)
         if isinstance(buf, np.ndarray) and not buf.flags.aligned:
@@ -222,7 +225,7 @@ class ExpectedLength:
         self._datatype = datatype
         self._source = source
         self._shorter = shorter
-        self._count = n if n <= MAX_ELEMENTS else 1
+        self._count = n if n <= MAX_ELEMENTS else 1  # A longer buffer is one element of a _joined datatype.
         self.status = MPI.Status()
         """Filled in by MPI when the message arrives."""
 
@@ -292,19 +295,35 @@ def persistent(
     incoming: list[tuple[MPI.Prequest, ExpectedLength]],
     outgoing: list[MPI.Prequest],
 ) -> Persistent:
-    """Wrap persistent MPI requests in a Persistent that starts the receives, then the sends, and waits."""
+    """Wrap persistent MPI requests in a Persistent, whose ``run`` performs one whole exchange.
+
+    Args:
+        comm: The communicator of the requests, which is asked for the dead ranks after an error.
+        calls: The counters from which the stall detector learns in which call this rank waits.
+        what: The name of the exchange in errors and in reports of a stall.
+        incoming: Each receive, with the length that its message must have.
+        outgoing: The sends.
+    """
     requests = [request for request, _ in incoming] + outgoing
+
+    # An exchange is a list of calls, which is built once because it runs many times.
+    # 1. Start the receives, and then the sends, so that an arriving message finds its buffer posted.
     steps: list[Callable[[], object]] = [request.Start for request in requests]
+    # 2. Wait for all of them. MPI writes the length of each received message into its status.
     steps += [partial(request.Wait, length.status) for request, length in incoming]
-    steps += [request.Wait for request in outgoing] + [length.check for _, length in incoming]
+    steps += [request.Wait for request in outgoing]
+    # 3. Check the lengths last, so that no request is still in flight if a check raises.
+    steps += [length.check for _, length in incoming]
 
     def run() -> None:
+        # For the stall detector: count a call that is no collective, and name it while it blocks.
         calls.others += 1
         calls.under_way = what
         try:
             for step in steps:
                 step()
         except MPI.Exception as error:
+            # MPI may still use these requests. Keep them alive, and empty the list that _free would free.
             _abandoned.extend(requests)
             requests.clear()
             raise failure(comm, what, error) from None

@@ -24,6 +24,7 @@ def _report_first_exception(
     kind: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
     text = "".join(traceback.format_exception(kind, error, trace))
+    # The launcher prints the first rank's report. A process prints only if no report can stand for it.
     if os.getpid() != _RANK or (not leave_report(EXIT_FAILURE, text) and not report_left()):
         sys.__excepthook__(kind, error, trace)
 
