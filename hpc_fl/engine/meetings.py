@@ -53,6 +53,7 @@ def why_barrier(context: RunContext, callbacks: Iterable[Callback]) -> str | Non
         round_hooks = () if callback.may_run_late else _READS_EACH_ROUND
         for hook in ("around_checkpoint", *round_hooks):
             method = getattr(callback, hook)
+            # A hook that the callback overrides needs all ranks in the same round.
             if getattr(method, "__func__", None) is not getattr(Callback, hook):
                 return f"the callback {type(callback).__name__} has the hook {hook}"
     if not context.world.concurrent:
@@ -98,7 +99,10 @@ class Meetings:
         """The last round that a rank may begin."""
         self._called = 0
         """The round of the last meeting that a rank has called."""
-        self._calls = self._holds_back = self._closes = self._abandons = False
+        self._calls = False  # This rank waits for the meeting that it has called to be fixed.
+        self._holds_back = False  # The ranks are fixing a meeting's round, so no decision may be taken.
+        self._closes = False  # This rank has finished, and polls only until all others have.
+        self._abandons = False  # The thread must end without waiting for the other ranks.
         self._error: BaseException | None = None
 
     @contextmanager
@@ -140,6 +144,7 @@ class Meetings:
             if self._calls:
                 self._wake.set()
             slowest = self._slowest
+            # The timeout starts again whenever the slowest rank has completed a round.
             while not self._changed.wait_for(lambda: self._may_decide(rounds_done, planned), self._timeout):
                 if self._slowest == slowest:
                     raise TransportTimeout(
@@ -155,6 +160,8 @@ class Meetings:
         return meets
 
     def _may_decide(self, rounds_done: int, planned: bool) -> bool:
+        """Return whether :meth:`meet_after` can stop waiting. The caller holds the lock."""
+        # The limit on the lead does not hold back a rank that is at a meeting, or on its way to one.
         may_proceed = planned or rounds_done <= self._called or rounds_done < self._horizon
         return self._error is not None or (may_proceed and not (self._calls or self._holds_back))
 
@@ -185,6 +192,7 @@ class Meetings:
     def _poll(self, polls: Transport) -> bool:
         """Learn whether any rank calls a meeting, and fix its round. Return whether any rank still trains."""
         with self._changed:
+            # A signal calls a meeting, unless one is already ahead of this rank.
             is_signalled = self._signals.requested is not None and self._called < self._undecided
             # The maximum of negated values gives their minimum.
             status = self._calls or is_signalled, not self._closes, self._undecided, -self._undecided

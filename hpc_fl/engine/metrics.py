@@ -108,6 +108,7 @@ class RoundRecords:
         self._servers = servers
         self._worked = time.process_time()
         self._bits = None if tokens_per_byte is None else tokens_per_byte / log(2)
+        # One rank's row in ``gather``, in float64. Its last entry is the processor time.
         self._row_bytes = 8 * (len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
         self._began = self._round_began = time.perf_counter()
         self._before = 0.0
@@ -116,8 +117,10 @@ class RoundRecords:
         """Bytes by kind that this rank has sent in the last measured round."""
         self.trained = 0.0
         """Seconds in which parties of this rank have trained, in this session."""
-        self._cost = np.zeros(2)
-        self._used = {"control"}
+        self._cost = np.zeros(2)  # The wall seconds and the total bytes up to the last record.
+        self._used = {"control"}  # The kinds and counts that have occurred. Records omit the others.
+        # Totals for ``savings``, in bytes: the updates as encoded and as float32, what the exchanges sent,
+        # and what dense exchanges would have sent.
         self._updates = 0
         self._plain = 0
         self._exchanged = 0
@@ -217,6 +220,11 @@ class RoundRecords:
         scores: Scores | None,
         table: NDArray[np.float64],
     ) -> dict[str, Any]:
+        """Build one round's record on rank 0, and add the round to the run's totals.
+
+        ``table`` has a row for each rank. Its columns are the seconds by phase, the bytes by kind, the events
+        of ``COUNTS``, the ``_SIZES`` sizes and the processor seconds. ``own`` is rank 0's measurement.
+        """
         # The table has few numbers, for which lists are faster than NumPy's reductions.
         seconds: list[list[float]] = table.T[: len(PHASES)].tolist()
         counts: list[list[int]] = table.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
@@ -228,6 +236,7 @@ class RoundRecords:
         counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
         self._used.update(compress(self._kinds + COUNTS, sums))
         payload, plain, dense = sums[-_SIZES:]
+        # Each rank of an exchange reports the size of all parties' updates, so count that only once.
         payload = payload // self._peers
         plain = plain // self._peers
 
@@ -257,6 +266,7 @@ class RoundRecords:
             "bytes_sent": {
                 kind: by_rank for kind, by_rank in zip(self._kinds, sent, strict=True) if kind in self._used
             },
+            # The processor seconds of the busiest server, as a share of the round's wall time.
             **({"server_load": float(table[-self._servers :, -1].max()) / own.wall} if self._servers else {}),
             "bytes_total": sum(totals),
             "bytes_dense": dense,
@@ -279,7 +289,7 @@ class RoundRecords:
         if self._updates != self._plain:
             rows["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"
         times = self._exchanged / self._dense if self._dense else 1.0
-        if f"{100 * times:.3g}" != "100":
+        if f"{100 * times:.3g}" != "100":  # Omit a row that would read "100 %".
             share = f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
             rows["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
         return rows
@@ -321,7 +331,7 @@ def _simulated_bytes(context: RunContext, mixed: ExchangeResult) -> int:
 
 
 def peak_megabytes(transport: Transport) -> float:
-    """Peak resident memory of the rank that needed most; every rank must call it."""
+    """Return the largest peak of resident memory on any rank, in MiB. Every rank must call this."""
     peak = np.array([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024])
     declare(transport, ROUND_COSTS).allreduce(peak, "max")
     return float(peak[0])

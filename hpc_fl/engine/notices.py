@@ -54,6 +54,7 @@ def round_notices(
         reason = causes.get(first, "its update, or the sum of its rank's, is not finite")
         yield PartyLeftOut(rounds_done, result.left_out, f"in party {first} {reason}")
     if not result.changes and (cohort or result.refused):
+        # Excluded parties have been reported above, and need no further reason.
         why = "" if result.left_out else "no party of its cohort has samples, or none came in time"
         why = result.refused or why
         text = f"warning: round {rounds_done} changed nothing, no update counted"
@@ -64,7 +65,7 @@ def logit_warnings(transport: Transport, scores: Scores, *, is_local: bool) -> I
     """Warn if a binary task on logits predicts no 0, and no output lies outside [0, 1] (collective)."""
     accuracy = scores.accuracy
     f1 = scores.f1
-    # This equality holds exactly if there is no true negative.
+    # Without true negatives, accuracy = TP / n and F1 = 2 TP / (n + TP), which gives this equality.
     if accuracy and f1 and accuracy < 1 and isclose(f1, 2 * accuracy / (1 + accuracy)):
         # Under data.local, a site keeps the range of its outputs to itself.
         in_range = [scores.in_unit_range] if is_local else allgather_json(transport, scores.in_unit_range)

@@ -101,6 +101,7 @@ class RoundReporter:
         for name, value in finished.measured.items():
             record.setdefault(name, value)  # A strategy's own names must not replace standard entries.
         record |= self._callbacks.metrics()
+        # Rounds that are recorded late came before the one that reached the target.
         if is_newest and (reached := self._callbacks.stop_reason()) is not None:
             record["reached"] = reached
 

@@ -121,9 +121,11 @@ class RoundClock:
         """Return the rounds that this rank trains in :attr:`lead_seconds`, at least 1. Any thread may ask."""
         if not (longest := max(self._seconds["train"].copy())):  # No round has been timed yet.
             return 1
+        # The round in progress counts too, once it has taken longer than the timed ones.
         return max(1, int(self.lead_seconds / max(longest, self._now() - self._trains_since)))
 
     def _seconds_apart(self) -> float:
+        """Return the seconds from one timed checkpoint to the next, which are infinite without any."""
         if self._interval == "auto":
             return max(_INTERVAL, self._seconds["checkpoint"][-1] / _CHECKPOINT_SHARE)
         return inf if self._interval is None else self._interval

@@ -86,7 +86,8 @@ class RoundDeadline:
         self.late = ()
         held = None
         counted = list[int]()
-        reading = 0
+        reading = 0  # The value of the arrival counter after this rank's latest arrival.
+        # ``held`` is a result that has not been yielded. It stays set if its reading exceeds ``first``.
         while held is None and time.monotonic() < end and self._count_arrivals(0) < self._first:
             held = next(training, None)
             if held is None:
@@ -103,6 +104,7 @@ class RoundDeadline:
         if not self.early:
             return
 
+        # The ranks meet, and decide which of the held results fill the remaining places.
         waiting = () if held is None else held.party_ids
         self.came = self._settle_counted(counted, reading, waiting)
         chosen = [party in self.came for party in waiting]
@@ -122,6 +124,7 @@ class RoundDeadline:
 
     def _settle_counted(self, counted: Sequence[int], reading: int, waiting: Sequence[int]) -> frozenset[int]:
         """Fill the free places with held parties, reset the counters, return all that count (collective)."""
+        # These triples sort by the reading, and then by the drawn starting order.
         local_held = [
             (reading, draw, party) for draw, party in zip(self._start_keys(waiting), waiting, strict=True)
         ]
@@ -131,6 +134,7 @@ class RoundDeadline:
 
         if self._counter is not None:
             with self._counter.locked() as memory:
+                # Subtract instead of zeroing: a faster rank may already count arrivals of the next round.
                 memory[0] -= len(certain) + len(held)
 
         free_places = min(self._first - len(certain), len(held))

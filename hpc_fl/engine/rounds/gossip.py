@@ -63,7 +63,7 @@ class LocalRound:
     @property
     def counted(self) -> bool:
         """Whether the update of any hosted party has counted."""
-        return bool(self.totals.sums[0])
+        return bool(self.totals.sums[0])  # The first sum is the weight of those updates.
 
 
 @dataclass(kw_only=True, eq=False)
@@ -96,12 +96,15 @@ class GossipRounds(Rounds):
         super().__post_init__()
         self.strategy = legacy.adapt_gossip_strategy(self.strategy)
         model = self.model
+        # The flat model is laid out as [shared parameters | personal parameters | BatchNorm statistics]. The
+        # first part ends at ``model.shared``, and the second at ``model.trainable``.
         count = len(self.hosted)
         self._place = {party: place for place, party in enumerate(self.hosted)}
         self.rows = allocate_mixed_buffers(self.strategy, model.values[: model.shared], count)
         statistics = model.values[model.trainable :].expand(count, -1).clone()
         self._statistics = {STATISTICS: statistics} if model.buffer_segments else {}
         mixed = self.rows | self._statistics
+        # Each party's ``Own`` has views of its rows, and a dictionary for the state that it does not send.
         self._own = {
             party: Own({name: rows[place] for name, rows in mixed.items()}, {})
             for party, place in self._place.items()
@@ -110,7 +113,7 @@ class GossipRounds(Rounds):
             self.strategy.init(own)
         self._rollback = self.registry.rollback
         self.exchange.agree({MODEL: model.values[: model.shared]})
-        self._gone: frozenset[int] = frozenset()
+        self._gone: frozenset[int] = frozenset()  # The parties that have left the run.
         self._stored_groups: Tensor | None = None
         self._measured: Mapping[str, Any] = {}
         self._drift = {party: DriftWatch(self._report_drift) for party in self.hosted}
@@ -203,7 +206,7 @@ class GossipRounds(Rounds):
     def advance(self, round_: int) -> LocalRound:
         """Train and mix one round, waiting only for neighbours. A later :meth:`combine` completes it."""
         cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
-        present = None if len(cohort) == len(self.samples) else frozenset(cohort)
+        present = None if len(cohort) == len(self.samples) else frozenset(cohort)  # None means all parties.
         equal_weights = np.ones(len(cohort), np.float32)
         parties = float(len(self.samples))
         context = round_of(self.work, round_, cohort, self.samples, equal_weights, parties)
@@ -218,7 +221,8 @@ class GossipRounds(Rounds):
             self.probe.before_mixing(mixed[MODEL], round_)
         in_flight = None if mixed is None else self.exchange.start(mixed, round_, present)
 
-        rates: dict[int, float] = {}
+        # Train the hosted parties, and apply their updates to the buffers.
+        rates: dict[int, float] = {}  # Each party's learning rate times its number of steps.
         sums = np.zeros(3)  # The weight, the loss and the number of the parties that count.
         left_out = list[int]()
         self.causes = {}
@@ -234,6 +238,7 @@ class GossipRounds(Rounds):
                         left_out.append(party)
 
         with self.spans("communicate"):
+            # Mix now, or with overlap wait for the mixing that began before training.
             self.transforms.adapt()
             if mixed is None and self.probe is not None:
                 self.probe.before_mixing(self.rows[MODEL], round_)
@@ -248,6 +253,7 @@ class GossipRounds(Rounds):
             mixing = None if self.probe is None else self.probe.measure(model, matrix, round_)
 
         with self.spans("decode"):
+            # Let the strategy turn each party's mixed buffers into its next model.
             for party, rate in rates.items():
                 own = self._own[party]
                 strategy.after_mixing(own, model[self._place[party]], rate)
@@ -309,7 +315,9 @@ class GossipRounds(Rounds):
         rows = self.rows[MODEL]
         model = self.model
         personal = self.params[model.shared : model.trainable].expand(len(rows), -1)
-        return concatenate([rows, personal, *self._statistics.values()]) if model.n > model.shared else rows
+        if model.n > model.shared:
+            return concatenate([rows, personal, *self._statistics.values()])
+        return rows
 
     def _apply_local_results(
         self, strategy: Decentralised, trained: Trained, rate: float
@@ -318,7 +326,7 @@ class GossipRounds(Rounds):
         finite = [True] * len(trained.party_ids)
         if not all_finite(trained.loss, {"update": trained.update}):
             finite = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
-        steps = (trained.steps * finite).tolist()
+        steps = (trained.steps * finite).tolist()  # An excluded party has taken no steps.
         counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
         self._rollback.end(trained.party_ids, counted)
 
@@ -328,8 +336,10 @@ class GossipRounds(Rounds):
             if not finite[place]:
                 self.causes[party] = self.model.why_left_out(update)
                 update.zero_()
+            # The three parts are the shared parameters, the personal ones and the BatchNorm statistics.
             update, _, change = update.tensor_split([self.model.shared, self.model.trainable])
             for statistics in self._statistics.values():
+                # The statistics are mixed times the party's push-sum mass. ``advance`` divides it out again.
                 statistics[self._place[party]].add_(change).mul_(strategy.mass(own))
             local = LocalWorkResult(update, rate * steps[place], finite[place])
             self._drift[party].before_mixing(own.model, update, local.rate)

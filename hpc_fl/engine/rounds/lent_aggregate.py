@@ -58,6 +58,7 @@ class LentAggregate:
 
     def lend(self, result: ExchangeResult) -> ExchangeResult:
         """Return ``result`` with buffers that outlast :meth:`reclaim`."""
+        # The reference is weak, so that ``reclaim`` copies nothing once the result has been dropped.
         lent = _Buffers(result.buffers, self._copies)
         self._lent = weakref.ref(lent)
         return _LentResult(**vars(result) | {"buffers": lent})

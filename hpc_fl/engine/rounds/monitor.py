@@ -43,6 +43,7 @@ class Monitor:
 
     def value(self, scores: Scores) -> float | None:
         """Return the score of an evaluation, or None if the evaluation lacks it."""
+        # A user's metric is nested in the record: the key "metrics/f1" means record["metrics"]["f1"].
         holder, _, metric = self.key.partition("/")
         value = scores.record().get(holder)
         score: float | None = (value or {}).get(metric) if metric else value
@@ -81,6 +82,7 @@ def make_monitor(
     user_names = () if metrics is None else metrics.names
     built_in_names = ["accuracy", "loss"] if classifies else ["loss"]
     known = [*built_in_names, *user_names]
+    # A name such as "own_loss" asks for the score of the parties' own models, unless a metric has it.
     own = own_models and name not in known and name in [OWN + known_name for known_name in known]
     if own and private:
         raise ConfigError(
@@ -101,6 +103,7 @@ def make_monitor(
             )
         prefix = OWN if own else ""
         return Monitor(prefix + METRICS + score, 1 if higher else -1)
-    if mode not in (None, "max" if SIGNS[name] > 0 else "min"):
+    natural_mode = "max" if SIGNS[name] > 0 else "min"
+    if mode not in (None, natural_mode):
         raise ConfigError(f"evaluate.mode: got {mode!r}, which would prefer a worse {name}. Remove it.")
     return Monitor.built_in(score, own=own)

@@ -50,6 +50,7 @@ def optimizer_placement(model: FlatModel, optimizer: OptimizerSpec) -> Placement
     on_host = cache(partial(host_state_names, optimizer))
 
     def move(key: str, tensor: Tensor) -> Tensor:
+        # The state of one parameter has a key such as "3.exp_avg", with the parameter's index in front.
         index, _, name = key.partition(".")
         if not index.isdigit():
             return model.place(tensor)

@@ -83,7 +83,7 @@ class Placement:
                 placed[name] = copy_into(existing[name], tensor)
             elif self._declares(name) or _ON_HOST + name in state:
                 placed[name] = materialize(tensor).cpu()
-            elif not name.startswith(_ON_HOST):
+            elif not name.startswith(_ON_HOST):  # The markers themselves are dropped.
                 placed[name] = self.move(name, materialize(tensor))
         return placed
 
@@ -96,6 +96,8 @@ UNMOVED: Final = Placement()
 
 @dataclass(frozen=True)
 class _Entry(Generic[T]):
+    """The functions that return and restore the state of one component."""
+
     save: Callable[[], T]
     load: Callable[[T], object]
 

@@ -1,7 +1,8 @@
 """Decides whether hierarchical gossip can resume with its stored public copies.
 
-The groups follow the ranks or the machines. A group's copy holds a weighted sum over its neighbours, so it is
-wrong in any other graph, and would move the models by that error in every round.
+Under compressed gossip, a public copy is a group's model as its neighbours know it, and the pull is the
+weighted difference between the neighbours' copies and the group's own. The groups follow the ranks or the
+machines. A stored pull is wrong in any other graph, and would move the models by that error in every round.
 """
 
 from collections.abc import Mapping
@@ -50,6 +51,7 @@ def has_outdated_copies(
     local_samples = [(party, _samples_of(state, count)) for party, state in stored.items()]
     by_rank = allgather_json(exchange.transport, local_samples)
     samples = {party: sampled for pairs in by_rank for party, sampled in pairs if sampled}
+    # Recorded groups differ if this line is reached. Without a record, the copies' values must tell.
     return bool(samples) and (recorded is not None or not _fit(samples, exchange.schedule, present))
 
 
@@ -68,6 +70,7 @@ def _fit(samples: Samples, schedule: Schedule, present: Present) -> bool:
         return False
     weights = [schedule.between(round_, present).dense() for round_ in range(schedule.period or 1)]
     for buffer in (name.removesuffix("public") for name in samples[leaders[0]] if name.endswith("public")):
+        # Both arrays are (groups, sampled elements).
         public, pull = (
             np.array([samples[leader][buffer + part] for leader in leaders]) for part in ("public", "pull")
         )

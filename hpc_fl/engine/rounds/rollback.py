@@ -24,6 +24,7 @@ class PartyStateRollback:
     """
 
     def __init__(self) -> None:
+        # For each tracked dictionary: the live states, those from before the round, and ``from_host``.
         self._tracked: list[tuple[PartyStates, PartyStates, FromHost | None]] = []
 
     def track(self, states: PartyStates, from_host: FromHost | None = None) -> None:
@@ -57,7 +58,7 @@ class PartyStateRollback:
                     previous: dict[str, Tensor] | None = before.pop(party, None)
                     if party in counted:
                         continue
-                    if previous is None:
+                    if previous is None:  # The party had no state before the round.
                         states.pop(party, None)
                     else:
                         current = states.setdefault(party, {})

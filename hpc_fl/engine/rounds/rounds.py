@@ -32,6 +32,7 @@ TrainedRound = tuple[tuple[int, ...], ExchangeResult]
 def with_agreed_stop(result: ExchangeResult, transport: Transport, *, stop: bool) -> ExchangeResult:
     """Return ``result``, whose ``stop`` says whether any rank has asked to stop (collective)."""
     if transport.size > 1:
+        # ``agree`` is a logical AND over the ranks: the run continues only if every rank wants to.
         stop = not transport.agree(int(not stop))
     return replace(result, stop=True) if stop else result
 

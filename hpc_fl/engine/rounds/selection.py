@@ -91,8 +91,10 @@ class HighestLoss(Selection):
             with loading_weights(self.model.module):
                 self.model.load(params)
                 self.buffers.enter(party)
+            # The sum of the party's losses, and its number of loss terms.
             total, count = self.measure.by_parties(store, [party])[0, 0]
             losses[place] = total / count if count else -np.inf
+        # Each loss is known to one rank, so the sum over the ranks completes the array.
         self.measure.reduce(losses, "control")
         highest = np.argsort(-losses, kind="stable")[: self.size]
         return tuple(sorted(drawn[place] for place in highest.tolist()))
@@ -158,6 +160,7 @@ class ByNorm(_NormBased):
             yield from _select_rows(group, sends[rows], probabilities[rows])
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
+        # A mean was divided by the senders' weight. An unbiased estimate is divided by the cohort's.
         for mean in means.values():
             mean.mul_(share)
 
@@ -195,11 +198,13 @@ class Predicted(_NormBased):
         if products[1] > 0:
             self.shared["persistence"].fill_(min(1.0, max(0.0, products[0] / products[1])))
 
+        # The largest errors are sent. So are those that are not finite, for the exchange to report.
         places, errors, invalid = self._update_norms(held, cohort)
         sends = invalid.copy()
         sends[np.argsort(-errors, kind="stable")[: self.size]] = True
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
 
+        # What is known becomes the prediction, plus the corrections that are sent.
         if "mean" in self.shared:
             self.shared["mean"].mul_(persistence)
         for group in held:
@@ -238,18 +243,20 @@ class Lazy(Selection):
     host_state: ClassVar[tuple[str, ...]] = ("moved",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
+        # ``moved`` holds |mean update|^2 of the last rounds. The class's rule becomes p |difference| > limit.
         moved = self.shared.setdefault("moved", torch.zeros(self.memory, dtype=torch.float32))
         limit = np.sqrt(self.threshold * moved.mean().item()) / len(cohort)
         places = {party: place for place, party in enumerate(cohort)}
         sends = np.zeros(len(cohort))
-        sends[round_ % len(cohort)] = 1
+        sends[round_ % len(cohort)] = 1  # The party whose turn it is.
 
         for group in updates:
             rows = [places[party] for party in group.party_ids]
             entering = zip(group.party_ids, rows, group.buffers["update"], group.losses, strict=True)
             for party, place, row, loss in entering:
                 known = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
-                # If either is not finite, the party sends, and the exchange excludes and reports it.
+                # The row becomes the difference. 0 * loss is NaN if the loss is not finite, and NaN fails the
+                # comparison below. Such a party sends, and the exchange excludes and reports it.
                 length = float(l2_norm(row.sub_(known))) + 0 * float(loss)
                 if sends[place] or not self.shares[party] * length <= limit:
                     sends[place] = 1
@@ -277,7 +284,9 @@ def optimal_probabilities(norms: Numbers, size: int) -> Numbers:
     if size >= np.count_nonzero(norms):
         return (norms > 0).astype(np.float64)
     sums = np.cumsum(norms[order])
-    left = size - count + np.arange(1, count + 1)  # the senders left for the smallest 1, 2, ... norms
+    # Suppose that all but the k smallest norms have probability 1. Then ``left[k - 1]`` senders remain, to be
+    # shared among those k in proportion to their norms. Take the largest k for which no share exceeds 1.
+    left = size - count + np.arange(1, count + 1)
     fits = (left > 0) & (left * norms[order] <= sums)
     last = int(np.flatnonzero(fits)[-1])
     probabilities: Numbers = np.minimum(1.0, norms * left[last] / sums[last])

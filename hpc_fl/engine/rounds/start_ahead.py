@@ -1,4 +1,8 @@
-"""Starts a rank's parties ahead of the global model, as :mod:`hpc_fl.strategies.step_ahead` defines."""
+"""Starts a rank's parties ahead of the global model, as :mod:`hpc_fl.strategies.step_ahead` defines.
+
+The start is the global model plus a shift. The shift anticipates the part of earlier updates that is still
+unsent, in the error-feedback residual of the codec.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -28,9 +32,9 @@ class StartAhead:
     The methods take the rank's ``share`` of the round's weight.
 
     Attributes:
-        reduction: Has the residual.
+        reduction: The compressed exchange, which holds the error-feedback residual.
         shift: How far the parties start ahead.
-        strategy: Has the server's gain.
+        strategy: The server's update rule, which scales the shift.
         state: The server state.
         params: The global model (n,).
         model: The working model.
@@ -49,6 +53,7 @@ class StartAhead:
         """Return the start (n,) in a buffer of its own, or None if there is no residual yet."""
         if (unsent := self._unsent(share)) is None:
             return None
+        # The exchange's spare buffer is large enough only if the whole model is exchanged.
         start = self.reduction.spare()
         if start is None or self.model.shared != self.model.n:
             start = torch.empty_like(self.params)
@@ -72,6 +77,7 @@ class StartAhead:
         yield from trained
 
     def _unsent(self, share: float) -> tuple[Tensor, float] | None:
+        """Return the error-feedback residual and its weight, or None if there is no residual yet."""
         return self.reduction.unsent(self.params[: self.model.shared], share)
 
     def _subtract_start(self, residual: Tensor, weight: float) -> None:
@@ -87,6 +93,7 @@ class StartAhead:
         """Fill and return ``out``. It begins at element ``first``, as ``residual`` and ``state`` do."""
         stop = first + len(out)
         write_shift(out[: len(residual)], residual, weight, self.strategy, state, self.shift)
+        # Ranges that bypass the codec, and elements that are not shared, get no shift.
         for place in (*self.exact, slice(self.model.shared, self.model.n)):
             if place.start < stop and place.stop > first:
                 out[max(place.start - first, 0) : place.stop - first].zero_()

@@ -55,7 +55,7 @@ class StreamingRounds(Rounds):
         super().__post_init__()
         self.params = self.streams.agreed
         self.streams.left_out = self._exclude
-        self._own: dict[int, PartyModel] = {}
+        self._own: dict[int, PartyModel] = {}  # The local models of the hosted parties of the cohort.
         self._register_state()
 
     def _register_state(self) -> None:
@@ -83,6 +83,7 @@ class StreamingRounds(Rounds):
         return self.transport
 
     def train_round(self, round_: int) -> TrainedRound:
+        # Draw the cohort, and compute its weights.
         cohort = self.cohort(round_)
         hosted = frozenset(self.hosted)
         strategy = self.streams.strategy
@@ -97,16 +98,18 @@ class StreamingRounds(Rounds):
             exchange.serve(context, lambda left_out: context.ended(senders, frozenset(left_out)))
 
         self.streams.serve = serve
+        # A party continues from its own model, or from the global model if it missed the last round.
         models = {party: own.model for party, own in self._own.items()}
         local_parties = [party for party in cohort if party in hosted]
         self._own = {party: PartyModel(models.get(party, self.params).clone()) for party in local_parties}
         self.causes = {}
 
-        every = self.streams.every
+        # Train in parts, up to each step at which a fragment is sent or applied.
+        every = self.streams.every  # The local steps of a round.
         done = 0
         losses = dict.fromkeys(local_parties, 0.0)
         for step in range(1, every + 1):
-            now = round_ * every + step
+            now = round_ * every + step  # The steps since the start of the run.
             if self.streams.meets(now) or step == every:
                 with self.spans("train"):
                     self._train(round_, done, step)
@@ -116,7 +119,7 @@ class StreamingRounds(Rounds):
                 with self.spans("communicate"):
                     self.streams.meet(now, self._own, round_, total)
 
-        if round_ + 1 == self.last:
+        if round_ + 1 == self.last:  # No later round could apply the fragments that are in flight.
             self.streams.finish(now, self._own, round_, total)
         return cohort, self._round_result(context, losses)
 
@@ -134,12 +137,13 @@ class StreamingRounds(Rounds):
             own.losses = trained.loss.clone()
 
     def _exclude(self, party: int, update: Tensor) -> None:
+        """Note why the party's update is excluded, and drop its optimiser state."""
         self.causes.setdefault(party, self.model.why_left_out(update))
         self.executor.optimizers.pop(party, None)
 
     def _round_result(self, context: Round, losses: dict[int, float]) -> ExchangeResult:
         """Combine the ranks' losses, exclusions and stop requests into the round's result (collective)."""
-        sums = np.zeros(3)
+        sums = np.zeros(3)  # The weight, the weighted loss and the number of the parties that count.
         for party, own in self._own.items():
             if party not in self.causes:
                 weight = float(own.weights[0])

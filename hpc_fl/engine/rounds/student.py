@@ -69,10 +69,14 @@ def widened_to_sites(
         stream: The key of the random draws.
     """
     ends = np.cumsum(sizes)
+    # The search maps each position to its party, and ``hosts`` maps the party to its site.
     while len(sites := np.unique(hosts[np.searchsorted(ends, chosen, side="right")])) < min_sites:
+        # Draw uniformly among the samples of the sites that the batch lacks. ``others`` are the ends of the
+        # parties' ranges if only those samples are counted.
         others = np.where(np.isin(hosts, sites), 0, sizes).cumsum()
         draw = below(int(others[-1]), key(stream, len(sites)), np.arange(1), 1)[0]
         party = np.searchsorted(others, draw, side="right")
+        # The sample is as far from its party's end in both ways of counting.
         chosen = np.concatenate([chosen, ends[party] - (others[party] - draw)])
     return chosen
 
@@ -125,6 +129,7 @@ class StudentTrainer:
         first = int(np.argmax(samples.mine >= 0))
         seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
 
+        # The optimiser works on views of the flat parameters, one for each of the module's parameters.
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]
         stepper = optimizer.stepper(
             leaves,
@@ -140,6 +145,7 @@ class StudentTrainer:
             if self.robust_over is not None and samples.sizes is not None:
                 grads = self._bounded_gradient(samples, samples.sizes, answers, stream, batch)
             else:
+                # ``below`` draws ``batch`` positions under ``total``, the same on every rank.
                 chosen = self.widen(below(total, stream, np.arange(1), batch)[0], stream)
                 grads = self._gradient(samples, answers, chosen)
             self.sum(grads)
@@ -171,6 +177,7 @@ class StudentTrainer:
         self, samples: Samples, sizes: NDArray[np.int64], answers: Tensor, stream: int, batch: int
     ) -> Tensor:
         """Return this rank's part of the mean of some parties' gradients, each clipped to the median norm."""
+        # Every rank draws the same parties.
         eligible = np.flatnonzero(sizes)
         starts = np.cumsum(sizes) - sizes
         order = permutations(np.array([stream], np.uint64), np.array([len(eligible)]))[0]
@@ -178,6 +185,7 @@ class StudentTrainer:
         batch_share = -(-batch // len(parties))  # rounded up
         per_party = max(batch_share, batch if self._norms else 1)  # BatchNorm needs whole batches.
 
+        # Compute the gradient of each drawn party that this rank hosts.
         gradients = dict[int, Tensor]()
         norms = np.zeros(len(parties))
         model = self.model
@@ -185,11 +193,12 @@ class StudentTrainer:
         before = statistics.clone()
         reports = list[Tensor]()
         for place, party in enumerate(parties):
-            if samples.mine[starts[party]] >= 0:
+            if samples.mine[starts[party]] >= 0:  # The party's samples are on this rank.
                 offsets = below(int(sizes[party]), key(stream, party), np.arange(1), per_party)[0]
                 chosen = starts[party] + offsets
                 gradient = self._gradient(samples, answers, chosen)
                 if model.buffer_segments:
+                    # Note the party's BatchNorm statistics, and reset them for the next party.
                     model.collect_buffers()
                     reports.append(statistics.cpu().clone())
                     self._set_statistics(before)
@@ -199,6 +208,7 @@ class StudentTrainer:
         if model.buffer_segments:
             self._set_statistics(self._median_of(reports, len(before)))
 
+        # Clip each gradient to the median of all drawn parties' norms.
         self.measure.reduce(norms, "control")
         bound = median(norms.tolist())
         mean = torch.zeros_like(self.model.params)
@@ -207,6 +217,7 @@ class StudentTrainer:
         return mean
 
     def _median_of(self, reports: list[Tensor], length: int) -> Tensor:
+        """Return the element-wise median of all ranks' ``reports``, each of shape (length,) (collective)."""
         assert self.robust_over is not None
         result = median_over_ranks(
             self.robust_over, torch.stack(reports) if reports else torch.zeros(0, length, dtype=torch.float32)
@@ -227,4 +238,6 @@ class StudentTrainer:
             (logits / self.temperature).log_softmax(-1).flatten(0, -2) for logits in (outputs, answers)
         )
         divergences = F.kl_div(student, teacher, reduction="none", log_target=True).sum(-1)
+        # T^2 keeps the gradient's size independent of the temperature T. The last factor averages over the
+        # positions of a sample, such as its tokens.
         return divergences.sum() * self.temperature**2 * len(outputs) / len(divergences)

@@ -117,6 +117,7 @@ class VerticalRounds(Rounds):
             for party, columns in zip(self.hosted, self.columns, strict=True)
         }
 
+        # The label owner holds the top, and exchanges activations with every other rank that hosts a party.
         owns_labels = self.transport.rank == self.judge
         self._top = self._towers_model.own_top().to(device) if owns_labels else None
         hosting_ranks = np.flatnonzero(allgather_integers(self._results, len(self.hosted))).tolist()
@@ -152,6 +153,7 @@ class VerticalRounds(Rounds):
         return self._results
 
     def train_round(self, round_: int) -> TrainedRound:
+        # Copy this rank's layers, so that a round that diverges can be undone.
         before = {
             party: {name: tensor.clone() for name, tensor in state.items()}
             for party, state in self.registry.party_state().items()
@@ -159,6 +161,7 @@ class VerticalRounds(Rounds):
         with self.spans("train"):
             loss = self._train(round_) if self.hosted else 0.0
 
+        # Sum over the ranks. Only the label owner's rank contributes a loss and a number of samples.
         finite = np.isfinite(loss) and all(
             param.isfinite().all() for part in self._local_modules for param in part.parameters()
         )
@@ -188,6 +191,7 @@ class VerticalRounds(Rounds):
         work = self.work
         total = torch.zeros((), dtype=torch.float64, device=self.model.device)
         samples = len(self._x[0])
+        # All ranks plan as party 0, so that they draw the same rows.
         plan = plan_batches(step_count(work), np.array([samples]), [0], work.seed, round_)
         leaves = [param for part in self._local_modules for param in part.parameters() if param.requires_grad]
         optimizer = work.optimizer.stepper(leaves, work.optimizer.learning_rate(round_)) if leaves else None
@@ -213,6 +217,8 @@ class VerticalRounds(Rounds):
         gradients = torch.empty_like(activations)
 
         if sums is not None:
+            # Only the label owner has the sum. The towers' seeds use the party ids, so the top takes the
+            # next.
             seed_generators(key(stream, self.parties), [self.model.device])
             outputs = self._top_outputs(sums.requires_grad_())
             top_loss = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
@@ -235,7 +241,8 @@ class VerticalRounds(Rounds):
         for (party, tower), features in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
             activations = tower(features)
-            if party != self._label_owner and (self.transforms or self.mechanism) is not None:
+            is_protected = (self.transforms or self.mechanism) is not None
+            if party != self._label_owner and is_protected:
                 activations = self._link.protect(_to_float32(activations), party, number)
             outputs.append(activations)
         return _to_float32(torch.stack(outputs).sum(0))
@@ -243,6 +250,7 @@ class VerticalRounds(Rounds):
     def _top_outputs(self, sums: Tensor) -> Tensor:
         """Run the layers after the sum in the dtype of their parameters."""
         assert self._top is not None
+        # A top without parameters takes the sums in their own dtype.
         return _to_float32(self._top(sums.to(next(self._top.parameters(), sums).dtype)))
 
     @torch.no_grad()
@@ -257,6 +265,7 @@ class VerticalRounds(Rounds):
 
     def evaluate(self) -> Scores:
         outputs = self._outputs(self._test_x)
+        # Only the label owner has outputs. It computes the scores, and broadcasts them.
         message = None
         if outputs is not None:
             loss = self.measured_by or self.work.loss
@@ -278,6 +287,7 @@ class VerticalRounds(Rounds):
     def finish(self, folder: Path) -> Mapping[str, str]:
         if self.apart is None:
             return {}
+        # Predict the samples without a target. All ranks learn their number from the label owner.
         outputs = self._outputs([self._own_features(self.apart.asked, 0) for _ in self.hosted])
         rows = int(allgather_integers(self._results, 0 if outputs is None else len(outputs))[self.judge, 0])
         if not rows:
@@ -309,7 +319,7 @@ class VerticalRounds(Rounds):
         if self.apart is not None:
             return self.params.zero_()
         self._copy_layers_into_model()
-        self.transport.allreduce(self.model.values)
+        self.transport.allreduce(self.model.values)  # Each element is zero on all ranks but its owner.
         self.model.publish()
         return self.params.copy_(self.model.values)
 

@@ -48,6 +48,7 @@ class Visits:
         self._mine = self.division.mine(cohort, round_)
         kept = self._buffers.state()
         self._set_aside = {party: kept.pop(party) for party in self._mine if party in kept}
+        # Without stored counters a party starts from the initial values, wherever it trains.
         return self._mine
 
     def end(self, cohort: Sequence[int], hosted: Container[int], strategy_state: PartyStates) -> None:
@@ -77,6 +78,8 @@ class Visits:
         ]
         # The first row has the initial values, and each further row those of a trained party.
         counts = torch.stack(counters).view(-1, len(names)).cpu().numpy()
+
+        # Each rank fills the rows of the parties that it trained, and the sum gives every rank all rows.
         increases = np.zeros((len(cohort), len(names)), np.int64)
         increases[[party in trained for party in cohort]] = counts[1:] - counts[0]
         self._transport.allreduce(increases.reshape(-1))

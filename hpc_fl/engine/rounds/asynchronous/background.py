@@ -18,7 +18,10 @@ class Interrupted(BaseException):
 
 @dataclass(frozen=True)
 class BackgroundResult:
-    """A party's update, and the local buffers that the party keeps if the update counts."""
+    """A party's update, and the local buffers that the party keeps if the update counts.
+
+    The ``function_`` fields hold the state and the metrics of the user's training function, if there is one.
+    """
 
     trained: Trained
     buffers: State | None

@@ -57,13 +57,16 @@ class OverlapScheduler(ArrivalScheduler):
         self.optimizers: PartyStates = {}
 
     def _next(self, round_: int) -> Arrivals:
+        # Every party starts from the previous version. The next round is in flight from the current one.
         return Arrivals(dict.fromkeys(self._cohort(round_), max(0, round_ - 1)), 0.0, frozenset({round_}))
 
     def _publish(self, version: int, params: Tensor, make_hook: MakeHook, used: Arrivals | None) -> None:
         super()._publish(version, params, make_hook, used)
         if used is None:
             self._trainer.begin()
-        self._results.pop(version - 1, None)
+        self._results.pop(version - 1, None)  # That round has ended.
+
+        # Keep the current round and the next one in the background thread's queue.
         for round_ in range(version, min(version + 2, self._last)):
             if round_ not in self._results:
                 start = self.stale_models[max(0, round_ - 1)]

@@ -62,7 +62,7 @@ class PushPullExecutor:
     def _train(self, party: int, received: Tensor, round_: int, hook: StepHook | None) -> Trained:
         # A party whose last update was excluded has no local model, and continues from its last pull.
         local = self.optimizers.get(party, {}).get(_LOCAL_MODEL, received)
-        unsent = None
+        unsent = None  # The sum of the updates since the last push.
         results: list[Trained] = []
         for leg, pulled in enumerate(self._pulls(party, round_)):
             if pulled is None:
@@ -71,7 +71,7 @@ class PushPullExecutor:
                 start = pulled
             else:
                 start = pulled + unsent
-            self._executor.leg = leg
+            self._executor.leg = leg  # Gives each local round its own batches.
             (trained,) = self._executor.train([party], start, round_, hook)
             local = start + trained.update[0]
             unsent = trained.update[0] + (0 if unsent is None else unsent)

@@ -110,6 +110,7 @@ class RealTimeScheduler(ArrivalScheduler):
         self._push = push
         self._pull = pull
         self._merge = merge
+        # Unless a pull follows every push, a party must keep its local model from one push to the next.
         if max(push, pull) > 1:
             trainer.executor = PushPullExecutor(trainer.loop, self._pulls, push % pull != 0)
         self._local_rounds = dict.fromkeys(hosted, 0)
@@ -146,6 +147,7 @@ class RealTimeScheduler(ArrivalScheduler):
             if used is not None:
                 self._release(used)
             self._changed.notify_all()
+        # The thread starts once the first version exists.
         if self._thread.ident is None and not self._trainer.stopped:
             self._trainer.begin()
             self._thread.start()
@@ -173,6 +175,7 @@ class RealTimeScheduler(ArrivalScheduler):
                     self._trainer.loop.leg = turns[party]
                 start = time.perf_counter()
                 (result,) = self._trainer.train([party], version.params, version.number, version.hook)
+                # With push and pull intervals, the update belongs to the version that was pulled last.
                 pending = _Pending(result, self._pulled.get(party, version), start, time.perf_counter())
                 turns[party] += 1
                 with self._changed:
@@ -180,7 +183,7 @@ class RealTimeScheduler(ArrivalScheduler):
         except Interrupted:
             return
         except BaseException as error:
-            self._error = error
+            self._error = error  # The main thread raises it at its next poll.
 
     def _pulls(self, party: int, round_: int) -> Iterator[Tensor | None]:
         """Yield the model that the party pulls before each local round until its next push."""
@@ -194,9 +197,12 @@ class RealTimeScheduler(ArrivalScheduler):
             yield self._pulled[party].params if pulls else None
 
     def _next_party(self, turns: dict[int, int]) -> int | None:
+        """Return the hosted party that trains next, or None if all must wait. The caller holds the lock."""
+        # With merging, a party may train again while its earlier updates still wait for their round.
         if self._merge is not None:
             eligible = self._hosted if self._pending_count() < self._buffer else ()
         else:
+            # Each party has one pending update at most, and under SSP leads the slowest by at most the bound.
             limit = np.inf if self._bound is None else self._updates[self._parties].min() + self._bound
             idle = (party for party in self._hosted if party not in self._pending)
             eligible = [party for party in idle if self._updates[party] <= limit]
@@ -206,12 +212,16 @@ class RealTimeScheduler(ArrivalScheduler):
         return sum(map(len, self._pending.values()))
 
     def arrivals(self, round_: int) -> Arrivals:
+        # Only the latest round is cached, as the pair (round, arrivals).
         if self._latest is None or self._latest[0] != round_:
             self._latest = round_, self._next(round_)
         return self._latest[1]
 
     def _next(self, round_: int) -> Arrivals:
+        """Wait for ``buffer`` updates on any ranks, and form a round of the earliest (collective)."""
         self._wait_for_buffer()
+
+        # The ranks' clocks differ, so times are sent relative to this moment, at which all have just met.
         with self._changed:
             now = time.perf_counter()
             local_rows = [
@@ -221,7 +231,7 @@ class RealTimeScheduler(ArrivalScheduler):
             ]
         gathered = allgather_bytes(self._transport, np.array(local_rows, np.float64).tobytes())
         rows = np.concatenate([np.frombuffer(part).reshape(-1, 4) for part in gathered])
-        now -= self._created
+        now -= self._created  # From here on, the seconds since the scheduler was created.
 
         order = np.lexsort((rows[:, 1], rows[:, 0]))  # by arrival, then by party
         earliest = rows[order][: self._buffer].tolist()
@@ -241,7 +251,7 @@ class RealTimeScheduler(ArrivalScheduler):
 
     def _wait_for_buffer(self) -> None:
         """Poll the other ranks until enough updates have arrived, or some background thread has failed."""
-        counts = np.zeros(2, np.int64)
+        counts = np.zeros(2, np.int64)  # The pending updates, and the ranks whose thread has failed.
         for interval in backoff_delays(_LONGEST_POLL_INTERVAL):
             with self._changed:
                 counts[:] = self._pending_count(), self._error is not None
@@ -259,6 +269,7 @@ class RealTimeScheduler(ArrivalScheduler):
         """Yield the updates that the parties have finished in the background."""
         repeats = self.arrivals(round_).repeats
         for party in party_ids:
+            # Triples of staleness, start model and result. Without a merger there is exactly one.
             updates = [
                 (round_ - pending.version.number, pending.version.params, self._trainer.take(pending.result))
                 for pending in self._pending[party][: 1 + len(repeats.get(party, ()))]

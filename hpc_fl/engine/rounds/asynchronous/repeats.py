@@ -43,6 +43,7 @@ class UpdateMerger:
         for staleness, start, trained in remaining:
             factor = self.discount(staleness) / self.discount(first_staleness)
             total[:, :n].add_(trained.update[:, :n], alpha=factor)
+            # The buffers are not summed: take the latest values, as a change from the first start model.
             total[:, n:] = trained.update[:, n:] + (start[n:] - first_start[n:])
             losses.append(trained.loss)
         total[:, :n].div_(len(losses))
@@ -76,9 +77,10 @@ class RepeatingExecutor:
     def _updates(
         self, party: int, round_: int, hook: StepHook | None
     ) -> Iterator[tuple[int, Tensor, Trained]]:
+        """Train the party once for each of its arrivals, and yield (staleness, start model, result)."""
         arrivals = self._scheduler.arrivals(round_)
         for leg, version in enumerate((arrivals.started[party], *arrivals.repeats.get(party, ()))):
             start = self._scheduler.model(version)
-            self._executor.leg = leg
+            self._executor.leg = leg  # Gives each of the party's updates its own batches.
             (trained,) = self._executor.train([party], start, round_, hook)
             yield round_ - version, start, trained

@@ -173,9 +173,11 @@ class ArrivalScheduler(Scheduler, ABC):
     def _publish(self, version: int, params: Tensor, make_hook: MakeHook, used: Arrivals | None) -> None:
         """Make ``params`` the version from which parties start. ``used`` are the updates that produced it."""
         coming = self.arrivals(version)
+        # Keep only the versions that the coming round, or a party that is still training, starts from.
         needed = {*coming.started.values(), *coming.in_flight, *chain.from_iterable(coming.pulls.values())}
         self._current = params
         self.stale_models = {number: model for number, model in self.stale_models.items() if number in needed}
+        # A copy is needed only if some party still trains from this version after the coming round.
         if version in coming.in_flight:
             self.stale_models[version] = params.clone()
 
@@ -184,7 +186,9 @@ class ArrivalScheduler(Scheduler, ABC):
 
     def starts(self, parties: Sequence[int], round_: int) -> list[Tensor]:
         versions = [self.arrivals(round_).started[party] for party in parties]
-        return [] if self.stale_models.keys().isdisjoint(versions) else [*map(self.model, versions)]
+        if self.stale_models.keys().isdisjoint(versions):
+            return []
+        return [*map(self.model, versions)]
 
     def model(self, version: int) -> Tensor:
         """Return the current version, or an earlier one from which a party of the current round started."""

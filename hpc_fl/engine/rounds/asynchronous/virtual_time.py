@@ -66,6 +66,7 @@ class VirtualSynchronous(ArrivalScheduler):
         self.from_start = self._keep_late = keep_late
         self._now = 0.0
         self._turns = dict[int, int]()
+        """The number of local rounds that each party has begun."""
         self._late: dict[int, tuple[float, int]] = {}
         """The arrival time and start version of each late party."""
 
@@ -74,6 +75,7 @@ class VirtualSynchronous(ArrivalScheduler):
         if not jobs:  # Poisson sampling may draw nobody
             return Arrivals({}, self._now)
 
+        # The round ends with the last wanted arrival, or at the deadline if one of them misses it.
         deadline = inf if self._within is None else self._now + self._within
         if self._keep_late:  # a round without any update would only wait for the next one
             deadline = max(deadline, jobs[0].arrival)
@@ -81,6 +83,8 @@ class VirtualSynchronous(ArrivalScheduler):
         on_time = [job for job in wanted if job.arrival <= deadline]
         self._now = max(self._now, on_time[-1].arrival if len(on_time) == len(wanted) else deadline)
 
+        # Enter every started job as late, and then remove those that came in time. A job that was carried
+        # over from an earlier round is no new turn.
         for job in jobs:
             if job.start < self._now or job.arrival <= self._now:  # the others have not started
                 self._turns[job.party] = self._turns.get(job.party, 0) + (job.version == round_)
@@ -103,6 +107,7 @@ class VirtualSynchronous(ArrivalScheduler):
         for party, tie_break in zip(parties, tie_breaks, strict=True):
             start = self._now
             arrival, version = self._late.get(party, (self._now, round_))
+            # Late work that is kept continues as it is. Otherwise a new job starts once the party is free.
             if not self._keep_late or version == round_:
                 start = max(arrival, self._now)
                 version = round_
@@ -150,9 +155,11 @@ class _EventQueue(ArrivalScheduler):
 
     def __post_init__(self) -> None:
         super().__init__()
-        self._queue: list[tuple[float, int]] = []
+        self._queue: list[tuple[float, int]] = []  # A heap of (end of the local round, party).
+        # By party: the number of its current local round, and the version that it pulled last.
         self._turns: dict[int, int] = {}
         self._pulled: dict[int, int] = {}
+        # By party, for the update that it has yet to push: the pull before each local round, and its start.
         self._pulls: dict[int, list[int | None]] = {}
         self._since: dict[int, float] = {}
 
@@ -178,6 +185,7 @@ class _EventQueue(ArrivalScheduler):
             self._start(party, now, version)
 
     def _round_of(self, pushes: Sequence[_Push]) -> Arrivals:
+        """Return the round that consists of ``pushes``, which are in the order of arrival."""
         in_flight = {self._pulled[party] for _, party in self._queue}
         if self.push > 1:
             pulls = chain.from_iterable(self._pulls[party] for _, party in self._queue)
@@ -185,7 +193,7 @@ class _EventQueue(ArrivalScheduler):
         first: dict[int, _Push] = {}
         repeats: dict[int, tuple[int, ...]] = {}
         for push in pushes:
-            if first.setdefault(push.party, push) is not push:
+            if first.setdefault(push.party, push) is not push:  # The party has arrived before.
                 repeats[push.party] = (*repeats.get(push.party, ()), push.version)
         return Arrivals(
             started={party: push.version for party, push in first.items()},
@@ -234,10 +242,12 @@ class VirtualAsynchronous(_EventQueue):
     def _next(self, round_: int) -> Arrivals:
         pushes: list[_Push] = []
         while len(pushes) < self.buffer:
-            pushes.append(push := self._next_push(round_))
+            push = self._next_push(round_)
+            pushes.append(push)
             if self.buffer > len(self.parties) and len(pushes) < self.buffer:
                 self._busy.remove(push.party)
             self._fill(push.arrival, round_)
+        # The parties that have waited for the round's end become idle, and may start from the new version.
         done = pushes if self.buffer <= len(self.parties) else pushes[-1:]
         self._busy -= {push.party for push in done}
         self._fill(pushes[-1].arrival, round_ + 1)
