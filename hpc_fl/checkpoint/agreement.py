@@ -1,4 +1,8 @@
-"""Run an action that may fail on one rank, and share the outcome so that no rank waits forever."""
+"""Run an action that may fail on one rank, and share the outcome so that no rank waits forever.
+
+A gate is a wrapper of the transport that restricts what a site sends to the others. The text of an error may
+quote a site's data, so ``for_others`` replaces it with a summary if there is a gate.
+"""
 
 import errno
 import json
@@ -58,6 +62,7 @@ def all_problems(transport: Transport, problem: str, summary: str) -> str:
 
 
 def _attempt(transport: Transport, action: Callable[[], object]) -> tuple[bytes, Exception | None]:
+    """Run ``action``, and return the JSON outcome for the other ranks and the exception, if there was one."""
     try:
         return json.dumps({"value": action(), "error": None}).encode(), None
     except Exception as error:  # the other ranks wait for the outcome, so every error must reach them
@@ -83,6 +88,7 @@ def _describe(error: Exception) -> str:
 
 
 def _raise_any(outcomes: list[dict[str, Any]], own_rank: int, cause: Exception | None) -> None:
+    """Raise one CheckpointError that names every failed rank. This rank's ``cause`` is given in full."""
     failed = []
     for rank, outcome in enumerate(outcomes):
         if outcome["error"] is not None:

@@ -169,6 +169,7 @@ class Manifest:
                     f"{MANIFEST} says {body['format']!r} version {body['version']!r}, this hpc_fl reads "
                     f"{FORMAT!r} version {VERSION}: read it with the hpc_fl that wrote it"
                 )
+            # The first two formats did not record their number. Only the second has "stateless".
             body.setdefault("run_format", 2 if "stateless" in body else 1)
             if type(body["run_format"]) is int:
                 migrations.require_known_format(source, body["run_format"])

@@ -66,6 +66,7 @@ class ModelIdentity:
     @classmethod
     def of(cls, model: FlatModel, party: Transport | None) -> Self:
         """Describe a model, which reads its frozen weights once. All ranks of ``party`` must call this."""
+        # A meta tensor has no values on this rank, and a non-persistent buffer is no part of the weights.
         saved = model.state_dict().keys()
         buffers = dict(model.module.named_buffers())
         plain_saved = set(map(_plain, saved))
@@ -76,6 +77,7 @@ class ModelIdentity:
         }
         trained = {segment.name: list(segment.shape) for segment in (*model.segments, *model.buffer_segments)}
 
+        # Each rank of a split model knows only its own layers.
         if party is not None:
             for rank_trained, rank_frozen in allgather_json(party, (trained, frozen)):
                 trained = trained | rank_trained
@@ -111,6 +113,7 @@ class StoredFrozen:
         store = CheckpointStore(root)
         files = sorted(root.glob("frozen-*.safetensors"))
         round_ = 0
+        # Add the newest intact model file. Its round is needed only for an error message.
         for round_ in reversed(store.rounds()):
             if (file := store.model_file(round_)) is not None:
                 files = [*files, file]
@@ -119,6 +122,7 @@ class StoredFrozen:
 
         # Up to format 6 there are no digests, and the model file says which values the run had.
         self._digests = _stored_identity(meta[_KEY], round_).frozen if _KEY in meta else None
+        # The candidates for each key, of which the model file's comes last.
         self._tensors: dict[str, list[Tensor]] = {}
         if meta:
             for file in files:
@@ -129,7 +133,11 @@ class StoredFrozen:
                             self._tensors.setdefault(_plain(alias), []).append(tensor)
 
     def replacement(self, name: str, key: str, present: Tensor, *, is_buffer: bool) -> Tensor | None:
-        """Return the tensor ``name``, stored under ``key``, if it differs from the ``present`` one."""
+        """Return the stored tensor that should replace the module's ``present`` tensor, or None.
+
+        ``name`` is the tensor's name in the module, and ``key`` its key in the files. The result is None if
+        ``present`` already has the values that the run began with, or if no file has these values.
+        """
         stored = self._tensors.get(_plain(key), [])
         digest = partial(_digest, is_buffer=is_buffer)
         stored = [
@@ -162,6 +170,7 @@ def require_same_model(
     if (stored := snapshot.meta.get(_KEY)) is not None:
         differences = _differences(_stored_identity(stored, snapshot.round), model)
     else:
+        # Format 6 and older have no description. Rank 0 alone compares the stored weights instead.
         file = store.model_file(snapshot.round) if world.rank == 0 else None
         differences = _earlier_differences(snapshot, {} if file is None else open_tensors(file), model)
     problem = "; ".join(differences)
@@ -201,6 +210,7 @@ def _stored_identity(stored: Any, round_: int) -> ModelIdentity:
 
 
 def _differences(stored: ModelIdentity, model: ModelIdentity) -> Iterator[str]:
+    """Yield a phrase for each difference between the models. Different frozen values come last."""
     yield from _name_differences("trains", stored.trained, model.trained)
     if stored.trained.keys() != model.trained.keys():
         return  # The frozen tensors then differ in the same names.
@@ -228,6 +238,7 @@ def _earlier_differences(
     # Format 1 had constant buffers in its flat vector, and the first formats recorded no layout.
     layout = snapshot.meta.get("layout") if snapshot.format > 1 else None
     if layout:
+        # The layout has a pair (name, end in the flat vector) for each tensor.
         starts = [0, *(stop for _, stop in layout)]
         sizes = {_plain(name): stop - start for (name, stop), start in zip(layout, starts, strict=False)}
         yield from _name_differences("trains", sizes, model.trained)
@@ -273,7 +284,7 @@ def _digest(tensor: Tensor, *, is_buffer: bool) -> Digest:
 def _same(stored: Digest, now: Digest) -> bool:
     if isinstance(stored, int) or isinstance(now, int):
         return stored == now
-    tolerance = _BUFFER_TOLERANCE * stored[0]
+    tolerance = _BUFFER_TOLERANCE * stored[0]  # relative to the sum of the buffer's magnitudes
     return all(isclose(old, new, abs_tol=tolerance) for old, new in zip(stored, now, strict=True))
 
 

@@ -46,6 +46,7 @@ def rounds(root: Path) -> list[int]:
 
 def progressions(numbers: Int64Array) -> list[tuple[int, int, int]]:
     """Compress ascending integers into (start, stop, step) ranges, one for each run of equal steps."""
+    # steps[i] leads to numbers[i], and the first step counts as 1. A run begins wherever the step changes.
     steps = np.diff(numbers, prepend=numbers[:1] - 1)
     begins = np.flatnonzero(np.diff(steps, prepend=0))
     # Each run ends where the next one begins. The slice leaves no end if there are no numbers.
@@ -67,12 +68,14 @@ def begin(root: Path, round: int) -> Path:
 
 def recover(root: Path) -> None:
     """Finish or undo a checkpoint's installation that was interrupted by a kill. Raises OSError."""
+    # The old folder was moved aside. It is needed again unless the new one has taken its name.
     for old in root.glob(f"round-*{_REPLACED}"):
         final = old.with_suffix("")
         if final.exists():
             discard(old)
         else:
             old.rename(final)
+    # A marker that is still inside an installed checkpoint has yet to be moved to the root.
     for marker in sorted(root.glob(f"round-*/{BEST}")):
         if _ROUND.fullmatch(marker.parent.name):
             marker.replace(root / BEST)

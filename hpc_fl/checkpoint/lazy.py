@@ -110,6 +110,7 @@ def concatenated(
         shape: The shape of the result. The default is a vector.
         dtype: The dtype of the result. The default is that of the first range.
     """
+    # Range i is at offsets[i]:offsets[i + 1] of the result, and the last offset is the total length.
     offsets = [0, *accumulate(part.stop - part.start for part in ranges)]
     result_type = dtype or ranges[0].tensor.dtype
 
@@ -118,7 +119,7 @@ def concatenated(
         while start < stop:
             index = bisect_right(offsets, start) - 1
             end = min(stop, offsets[index + 1])
-            shift = ranges[index].start - offsets[index]
+            shift = ranges[index].start - offsets[index]  # from a place in the result to one in the source
             parts.append(read_range(ranges[index].tensor, start + shift, end + shift))
             start = end
         return _join(parts).to(result_type)
@@ -144,6 +145,7 @@ def _views(tensor: Tensor, start: int, stop: int) -> Iterator[Tensor]:
     elif tensor.is_contiguous() and not isinstance(tensor, MultiDeviceTensor):
         yield tensor.view(-1)[start:stop]
     else:
+        # Take runs of whole rows as they are, and descend into a row that is only partly covered.
         width = tensor.numel() // len(tensor)
         while start < stop:
             row, column = divmod(start, width)

@@ -1,4 +1,7 @@
-"""A lock file that lets only one job write to a run folder. The job's first rank renews it periodically."""
+"""A lock file that lets only one job write to a run folder. The job's first rank renews it periodically.
+
+An elastic run continues with a new group of ranks after a failure. These groups are its generations.
+"""
 
 import json
 import logging
@@ -60,12 +63,14 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
         if (holder := lock_file.wait_for_dead_holder(path, me, refuse, is_superseded)) is None:
             continue
         if is_superseded(holder):
+            # Replace the file atomically, so that no other job finds the folder unlocked in between.
             draft = path.with_name(f"{LOCK}.next")
             draft.write_text(json.dumps(me))
             draft.replace(path)
             break
         lock_file.remove(path, holder)
 
+    # An elastic run leaves its lock in place, unless the body ends without an exception.
     leaves_lock = job is not None
     try:
         with lock_file.renewing(path, me, give_way):

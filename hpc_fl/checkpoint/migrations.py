@@ -80,18 +80,20 @@ class From1(Migration):
 
     @staticmethod
     def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
+        """Remove the buffers from the parties' vectors, and the constant ones from the global model."""
         import torch  # slow to import, and not needed to read a configuration
 
         n_parameters = sum(
             parameter.numel() for parameter in model.module.parameters() if parameter.requires_grad
         )
         old_shape = snapshot.tensors["params"].shape
-        if old_shape.numel() == n_parameters:
+        if old_shape.numel() == n_parameters:  # The vector held no buffers.
             return
 
         local = model.local_state()
         constant = model.frozen()
         averaged = {segment.name for segment in model.buffer_segments}
+        # The buffers that followed the parameters in format 1, in their order.
         buffer_sizes = {
             name: buffer.numel()
             for name, buffer in model.module.named_buffers()
@@ -99,6 +101,7 @@ class From1(Migration):
         }
 
         def statistics(row: Tensor) -> Tensor:
+            """Return the averaged buffers of an old flat vector. The empty slice lets the result be empty."""
             buffers = torch.split(row[n_parameters:], list(buffer_sizes.values()))
             parts = zip(buffer_sizes, buffers, strict=True)
             return torch.cat([row[:0], *(part for name, part in parts if name not in constant)])
@@ -111,7 +114,8 @@ class From1(Migration):
             for name, tensor in state.items():
                 if tensor.shape == old_shape:
                     state[name] = tensor[:n_parameters]
-                elif name.endswith(".server"):  # of a reduction in shards
+                elif name.endswith(".server"):
+                    # The residual of one shard of the vector, whose ".place" begins with the shard's start.
                     start = int(state[name.replace(".server", ".place")][0])
                     state[name] = tensor[: max(0, n_parameters - start)]
 

@@ -134,6 +134,7 @@ def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
     """
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
+    # Every valid choice by its text, so that the round may be a number, a string or None.
     named = {"best": layout.best(root), "None": max(present, default=None)}
     named |= {str(number): number for number in present}
     chosen = named.get(str(round))
@@ -167,6 +168,7 @@ def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Ten
 
 
 def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
+    """Do the work of :func:`read_party`, and return lazy tensors."""
     names: list[str] = read_manifest(folder).meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
     if party.isdigit():
@@ -182,9 +184,10 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     if state is not None and (member := substate(state, f"members.{party_id}")):
         return member  # of an ensemble
     party_state = snapshot.parties.get(party_id, {})
-    if state == {}:  # nobody has a whole model
+    if state == {}:  # A vertical run has no global model, so the party's state is its layers.
         return party_state
 
+    # The party's own tensors are those stored by name, and those of its flat model if it has one.
     personal = substate(party_state, "buffer")
     for parts in _WHOLE:
         if parts[0] in party_state and state is not None:
@@ -199,6 +202,7 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
         raise CheckpointError(
             f"party {party} has no model of its own in {folder.name}: omit --party to export the global model"
         )
+    # A tied tensor has several keys in the state_dict, but is stored under one name.
     aliases = snapshot.meta.get("aliases", {})
     return {name: personal.get(aliases.get(name, name), tensor) for name, tensor in state.items()}
 

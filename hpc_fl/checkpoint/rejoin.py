@@ -62,6 +62,7 @@ def read_for_rejoin(
     if not (header := on_root(transport, read)):
         return None
 
+    # The tensors are sent as the bytes of a safetensors file, which only rank 0 makes.
     contiguous = {name: tensor.contiguous() for snapshot in held for name, tensor in snapshot.tensors.items()}
     tensors = load(broadcast_bytes(transport, save(contiguous) if held else None))
     round_, meta, format_ = json.loads(header)

@@ -65,6 +65,7 @@ def common_folder(
     on_every(transport, lambda: _claim(folder / _MARK))
     marks = on_every(transport, (folder / _MARK).read_text)
     on_every(transport, lambda: (folder / _MARK).unlink(missing_ok=True))
+    # The lowest rank with this rank's mark names the group.
     near = transport.split(marks.index(marks[transport.rank]))
     note(
         f"the ranks have {len(set(marks))} file systems or run folders: each keeps the state of its own "
@@ -107,7 +108,7 @@ class SeparateStores:
     ) -> Path:
         """See :meth:`CheckpointStore.write`. A round that one folder lacks is not used by :meth:`read`."""
         snapshot = replace(snapshot, meta=snapshot.meta | {FOLDER_RANKS: self.neighbours(transport)})
-        written: list[Path] = []  # The path is not sent.
+        written: list[Path] = []  # on_every would send a returned path to the other sites.
         on_every(
             declare(transport, CHECKPOINTS),
             lambda: written.append(self._store.write(snapshot, self._near, best=best, turn=turn)),
@@ -165,6 +166,7 @@ class SeparateStores:
 
         if problems := all_problems(transport, problem, f"rank {transport.rank} cannot read round {round}"):
             return None, problems
+        # The shared state is identical at all sites of one run.
         same = len(set(allgather_json(transport, checksum))) == 1
         return snapshot, "" if same else f"round {round} is not of the same run at all sites"
 

@@ -53,6 +53,7 @@ def require_space(
     needed = max(least, estimate) + 2 * frozen
     size = "the checkpoints will take about" if estimate > least else f"{keep + 1} checkpoints take at least"
     remedy = "set checkpoint.keep=1" if keep > 1 else "choose another folder with --run-dir"
+    # The two copies of the frozen weights take more than half of the space.
     if 4 * frozen > needed:
         remedy = "set checkpoint.frozen=false"
     warning = f"{room} {size} {format_bytes(needed)}: make room, or {remedy}"

@@ -135,6 +135,7 @@ class CheckpointStore:
             CheckpointError: On every rank, if any fails. Earlier checkpoints stay intact.
         """
         transport = declare(transport, CHECKPOINTS)
+        # Only rounds that existed when the write began may be pruned. A later job may have added others.
         present = {snapshot.round}
 
         def begin() -> str:
@@ -230,6 +231,7 @@ class CheckpointStore:
         return None
 
     def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]], best: bool) -> Path:
+        """Add the manifest and the markers to the ranks' files, and give the folder its final name."""
         write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
         if snapshot.meta.get(layout.TIMED):
             (temporary / layout.TIMED).touch()
@@ -253,6 +255,7 @@ class CheckpointStore:
             self._warn(f"checkpoints of rounds {superseded} were removed: {name} supersedes them")
 
     def _candidates(self, round: int | None) -> list[str]:
+        """Return the folders to try, newest first. This also repairs an interrupted installation."""
         layout.recover(self.root)
         present = self.rounds()
         if round is not None and round not in present:
@@ -310,6 +313,7 @@ def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
 
 
 def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
+    """Combine the ranks' results of :func:`_write_part`, and check that they are consistent."""
     rounds = [part["round"] for part in parts]
     if len(set(rounds)) > 1:
         raise CheckpointError(f"the ranks disagree on the round ({rounds}, by rank): call write() in step")
@@ -354,6 +358,7 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
     manifest = read_manifest(folder)
     tensors = open_tensors(folder / SERVER, manifest.files[SERVER])
 
+    # A party's state is in a file, or empty. Each file is opened once, for all parties that it holds.
     listed = manifest.parties.keys() | set(_ids_in(manifest.empty).tolist())
     parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in listed}
     for name in dict.fromkeys(manifest.parties[party] for party in parties if party in manifest.parties):
@@ -361,6 +366,7 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
         for key, tensor in stored.items():
             parties[_party(key)][key.partition("/")[2]] = tensor
 
+    # A party that the manifest lists as stateless is not missing.
     known = np.union1d(_ids_in(manifest.stateless), list(parties)).astype(np.int64)
     hosted: list[int] = np.asarray(party_ids, np.int64)[np.isin(party_ids, known)].tolist()
     snapshot = Snapshot(manifest.round, tensors, parties, manifest.meta, hosted, format=manifest.run_format)
@@ -368,6 +374,7 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
 
 
 def _ids_in(progressions: Sequence[tuple[int, int, int]]) -> layout.Int64Array:
+    """Expand (start, stop, step) ranges into one array of ids, which may be empty."""
     return np.concatenate([np.arange(0), *(np.arange(*numbers) for numbers in progressions)])
 
 

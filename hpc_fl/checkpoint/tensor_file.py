@@ -89,6 +89,7 @@ class _OpenFile:
         rest = as_bytes(values).numpy().data
         position = entry.offset + start * entry.dtype.itemsize
         try:
+            # One read may fill only part of the buffer, and returns 0 at the end of the file.
             while rest and (count := os.preadv(self.file.fileno(), [rest], position)):
                 rest = rest[count:]
                 position = position + count

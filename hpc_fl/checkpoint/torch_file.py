@@ -39,6 +39,8 @@ def write_torch_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
         with ZipFile(file) as archive:
             members = archive.infolist()
             position = archive.start_dir
+        # ``position`` follows the members' entries in the central directory, which repeat the checksums. A
+        # member is named ARCHIVE/data/NUMBER if it holds a tensor.
         for member in members:
             if (tensor := records.pop(member.filename.partition("/")[2], None)) is not None:
                 checksum = _fill(file, member, tensor)

@@ -39,7 +39,10 @@ class OriginalParameters:
         restored = {}
         for name, reference in self._by_module.pop(module, {}).items():
             original = reference()
-            if original is not None and not original.is_meta and current.get(name, original) is not original:
+            if original is None or original.is_meta:
+                continue
+            was_replaced = current.get(name, original) is not original
+            if was_replaced:
                 original.data = current[name].data
                 restored[name] = original
         replace_tensors(module, restored)
@@ -58,6 +61,7 @@ def repeatable(factory: Factory | None) -> Factory | None:
     def make() -> nn.Module:
         module = factory()
         if isinstance(module, nn.Module):
+            # A new module's parameters are recorded. A module that is seen again gets them back.
             replace_tensors(module, kept.setdefault(module, _in_memory(module)))
         return module
 

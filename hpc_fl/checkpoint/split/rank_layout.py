@@ -45,6 +45,7 @@ class RankLayout:
             return cls(segments, [0] * len(segments))
         names = allgather_json(party, [segment.name for segment in segments])
         owners = {name: rank for rank, rank_names in enumerate(names) for name in rank_names}
+        # The positions are placeholders, which the constructor computes from the shapes.
         whole = [
             Segment(name, 0, 0, tuple(tensor.shape), torch.float32)
             for name, tensor in named_tensors(model.module).items()
@@ -55,6 +56,8 @@ class RankLayout:
     def join(self, parts: Mapping[int, Tensor]) -> Tensor | None:
         """Lazily join the ranks' tensors along the last dimension, or return None if they do not fit."""
         leading = next(iter(parts.values())).shape[:-1]
+        # Each rank that owns segments must give a tensor (*leading, length of its vector), and no other rank
+        # may give any elements.
         expected = {rank: (*leading, segments[-1].stop) for rank, segments in self.local.items()}
         if not expected or expected != {rank: part.shape for rank, part in parts.items() if part.numel()}:
             return None
@@ -79,11 +82,13 @@ class RankLayout:
 
 
 def _in_row(tensor: Tensor, row: int, segment: Segment) -> Range:
+    """Return the range of ``segment`` in one row of ``tensor``, seen as a matrix (rows, last dimension)."""
     first = row * tensor.shape[-1]
     return Range(tensor, first + segment.start, first + segment.stop)
 
 
 def _packed(segments: Iterable[Segment]) -> list[Segment]:
+    """Return the segments with new positions: one after another, from 0."""
     packed: list[Segment] = []
     for segment in segments:
         start = packed[-1].stop if packed else 0

@@ -62,6 +62,7 @@ class RemoteTensors:
         if (party := self._party) is None:
             yield
             return
+        # The lower ranks have their turns before this rank, and the higher ones after it.
         for reader in range(party.rank):
             self._serve(party, reader)
         try:
@@ -69,6 +70,7 @@ class RemoteTensors:
         finally:
             if self._broken is not None:  # the body may have caught it, but recovery needs to see it
                 raise self._broken
+            # A request is (owner, index, start, stop), and this one names no rank.
             party.broadcast(np.full(4, _END_OF_TURN, np.int64), party.rank)
             for reader in range(party.rank + 1, party.size):
                 self._serve(party, reader)
@@ -76,6 +78,11 @@ class RemoteTensors:
     def _fetch(
         self, party: Transport, owner: int, index: int, dtype: torch.dtype, start: int, stop: int
     ) -> Tensor:
+        """Request the elements ``start:stop`` of the tensor that the rank ``owner`` offered as ``index``.
+
+        The owner answers in :meth:`_serve`: first with an error text, which is normally empty, and then with
+        the elements.
+        """
         values = torch.empty(stop - start, dtype=dtype, device="cpu")
         try:
             party.broadcast(np.array([owner, index, start, stop], np.int64), party.rank)

@@ -21,6 +21,7 @@ from hpc_fl.core.flat import Segment
 Fragmenter = Callable[[Sequence[Segment]], Sequence[Sequence[Segment]]]
 """Groups a rank's parameters into the fragments that are exchanged separately."""
 ByRank = dict[str, dict[int, Tensor]]
+"""Stored tensors by name, and then by the rank that wrote them."""
 
 EARLY: Final = "early"
 """The name of the (start, stop) rows of ``streams.update`` that a resumed run must apply at once."""
@@ -29,7 +30,9 @@ RECOMPUTED: Final = re.compile(
 )
 """State that the next rounds compute again. 1-bit scales are already folded into a stored residual."""
 _DUE: Final = "streams.due"
+"""The name of Streaming DiLoCo's schedule, which has a row (due, weight) for each fragment."""
 _EXCHANGE: Final = re.compile(r"exchange\.(?:(\d+)\.)?(.+)")
+"""Matches ``exchange.[FRAGMENT.]VECTOR``."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,7 @@ class Resharding:
             whole: The stored tensors that cover the whole model or are equal on all ranks.
             by_rank: The other stored tensors, by name and former rank.
         """
+        # Cut the exchange's whole vectors by the former split, so that all its state has one form.
         for name in [name for name in whole if _EXCHANGE.fullmatch(name)]:
             if whole[name].shape == (self.before.n,):
                 vector = whole.pop(name)
@@ -62,15 +66,19 @@ class Resharding:
     def _vectors(self, by_rank: ByRank) -> dict[str, Tensor]:
         """Rebuild the exchange's vectors for this rank's fragments. A parameter without state gets zeros."""
         former = {rank: self._fragments(self.before, rank) for rank in self.before.local}
+        # Find where each parameter's elements are stored: sources[vector name][parameter name].
         sources: dict[str, dict[str, Range]] = {}
         for match in filter(None, map(_EXCHANGE.fullmatch, list(by_rank))):
             stored_name = match[0]
             fragment_number = int(match[1] or 0)
             vector_name = match[2]
             parts = [(part, former[rank][fragment_number]) for rank, part in by_rank[stored_name].items()]
-            if not RECOMPUTED.fullmatch(stored_name) and all(
+            if RECOMPUTED.fullmatch(stored_name):
+                continue
+            has_element_per_parameter = all(
                 part.shape == (fragment[-1].stop - fragment[0].start,) for part, fragment in parts
-            ):
+            )
+            if has_element_per_parameter:
                 del by_rank[stored_name]
                 ranges = sources.setdefault(vector_name, {})
                 for part, fragment in parts:
@@ -80,6 +88,7 @@ class Resharding:
                         for segment in fragment
                     }
 
+        # Concatenate these ranges in the order of the new fragments.
         vectors: dict[str, Tensor] = {}
         for number, fragment in enumerate(self._fragments(self.after, self.rank)):
             prefix = "exchange" if self.fragmenter is None else f"exchange.{number}"
@@ -92,6 +101,7 @@ class Resharding:
 
     def _updates_in_flight(self, whole: dict[str, Tensor], by_rank: ByRank) -> dict[str, Tensor]:
         """List the delayed updates under :data:`EARLY`, as the fragments they were due for are gone."""
+        # A schedule that was equal on all ranks was stored only once.
         schedules = dict.fromkeys(self.before.local, whole[_DUE]) if _DUE in whole else by_rank.pop(_DUE, {})
         if not schedules:
             return {}
@@ -147,4 +157,5 @@ def _added_at(vector: Tensor, shard: Tensor, first: int) -> Tensor:
 
 
 def _zeros(count: int) -> Range:
+    """Return a range of ``count`` zeros, which takes the memory of one element."""
     return Range(torch.zeros(1, dtype=torch.float32).expand(count), 0, count)

@@ -33,7 +33,7 @@ from hpc_fl.core.state import PartyStates, State
 from hpc_fl.errors import CheckpointError
 
 _OPTIMIZER: Final = re.compile(r"optimizer\.(\d+)\.(.+)")
-_OF_RANK: Final = re.compile(r"(.+)@(\d+)/\d+")
+_OF_RANK: Final = re.compile(r"(.+)@(\d+)/\d+")  # NAME@RANK/RANKS
 _BUFFER: Final = "buffer."
 
 
@@ -52,9 +52,11 @@ class SplitState:
         self._fragmenter = fragmenter
         self._rank = 0 if party is None else party.rank
         self._ranks = 1 if party is None else party.size
+        # A flat vector covers the parameters, the averaged buffers (statistics), or both (values).
         self._parameters = RankLayout.gather(model, model.segments, party)
         self._statistics = RankLayout.gather(model, model.buffer_segments, party)
         self._values = RankLayout.gather(model, (*model.segments, *model.buffer_segments), party)
+        # The index in the unsplit model of each of this rank's parameters.
         self._indices = [index for index, owner in enumerate(self._parameters.owners) if owner == self._rank]
 
     def meta(self) -> dict[str, Any]:
@@ -74,7 +76,7 @@ class SplitState:
         others: ByRank = {}
         for name, parts in remote.offer(state).items():
             if _of_one_tensor(name):
-                stored[name] = parts[min(parts)]
+                stored[name] = parts[min(parts)]  # from the lowest rank that has it
                 continue
             joins = [layout.join(parts) for layout in self._layouts(name)]
             if fitting := [whole for whole in joins if whole is not None]:
@@ -117,7 +119,8 @@ class SplitState:
             stored: The shared state of a checkpoint, or that of one party.
             meta: The checkpoint's metadata.
             lost: Receives the names of the tensors that cannot be carried over to the present split.
-            same_cuts: Whether to take a checkpoint that does not record its cuts for one of the present cuts.
+            same_cuts: Whether to assume that each rank had its present layers, if the checkpoint does not
+                record which rank had which.
 
         Raises:
             CheckpointError: If the checkpoint is that of another model.
@@ -132,6 +135,8 @@ class SplitState:
             same_cuts = before.owners == self._parameters.owners
         unchanged = same_cuts and ranks == self._ranks
 
+        # The tensors of single ranks fit as they are only under the same split. Resharding removes those that
+        # it converts from by_rank, and the remaining ones are lost.
         rank_state: dict[str, Tensor] = {}
         if unchanged:
             rank_state = {name: parts[self._rank] for name, parts in by_rank.items() if self._rank in parts}
@@ -172,12 +177,14 @@ class SplitState:
             elif name.startswith("exchange.") and not any(
                 layout.fits(tensor) for layout in self._layouts(name)
             ):
+                # It was stored once because it was equal on all ranks, but still depends on the split.
                 by_rank[name] = dict.fromkeys(range(ranks), tensor)
             else:
                 whole[name] = tensor
         return whole, by_rank
 
     def _own_slices(self, whole: State) -> dict[str, Tensor]:
+        """Cut this rank's part out of each whole vector. Keep the rest, except other ranks' buffers."""
         slices = {}
         for name, tensor in whole.items():
             layout = next((layout for layout in self._layouts(name) if layout.fits(tensor)), None)

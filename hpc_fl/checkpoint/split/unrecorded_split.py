@@ -19,6 +19,7 @@ from hpc_fl.core.state import State
 
 _OPTIMIZER: Final = re.compile(r"optimizer\.(\d+)\..+")
 _VECTOR: Final = re.compile(r"(exchange\.(?:(\d+)\.)?.+)\.(residual|server)")
+"""Matches the name of a residual. The groups are its prefix, its fragment's number if any, and its kind."""
 
 
 def fits(state: State, segments: Sequence[Segment], fragmenter: Fragmenter | None) -> bool:
@@ -38,7 +39,10 @@ def fits(state: State, segments: Sequence[Segment], fragmenter: Fragmenter | Non
         elif match := _VECTOR.fullmatch(name):
             fragment = fragments[int(match[2] or 0)]
             place = state.get(f"{match[1]}.place")
-            start = int(materialize(place)[0]) if match[3] == "server" and place is not None else 0
+            # A server's residual covers only one shard of the fragment, whose start is stored as its place.
+            start = 0
+            if match[3] == "server" and place is not None:
+                start = int(materialize(place)[0])
             if fragment[0].start + start + tensor.numel() > fragment[-1].stop:
                 return False
     return True

@@ -36,6 +36,7 @@ def whole_state(module: nn.Module, share: ModelShare, remote: RemoteTensors) -> 
     """
     names = {name: name for name in named_tensors(module)} | first_names(module)
     state = tensors_of(module)
+    # A key that names no parameter or buffer comes from a hook, and any rank that has its values offers it.
     held = {
         key: tensor
         for key, tensor in state.items()
