@@ -45,7 +45,7 @@ def with_pauses(count: int, phases: Phases[None]) -> Phases[None]:
     Ranks whose exchanges differ in length then reach their next common collective at the same point.
     """
     for _ in range(count):
-        while next(phases, None):
+        while next(phases, None):  # True for SOON. A finished exchange gives None, like an ordinary pause.
             yield SOON
         yield None
     complete(phases)

@@ -89,6 +89,7 @@ def choose_transport(requested: str, comm: "Communicator | None" = None) -> str:
 
 
 def _why_only_torch(comm: "Communicator | None") -> str:
+    """Return the reason why MPI cannot connect these ranks, or "" if it can."""
     if comm is not None:
         return "the ranks are given as a ProcessGroup" if is_process_group(comm) else ""
     launch = launched()
@@ -140,6 +141,7 @@ def start(
         )
     keep_freed_memory()
 
+    # Only "auto" may fall back to torch if MPI turns out not to connect the tasks of srun.
     launch = connectable_launch() if comm is None and transport == "auto" else sized_launch()
     if comm is None and launch is None:
         from hpc_fl.comm.threads.transport import solo
@@ -150,8 +152,9 @@ def start(
 
     claim_launch()
     if started := _start_without_mpi(comm, launch, timeout, transport, interface):
+        # The requested transport is checked only now, because connected ranks print an error only once.
         try:
-            choose_transport(transport, comm)  # Connected ranks print an uncaught error only once.
+            choose_transport(transport, comm)
         except ConfigError:
             started.close()
             raise
@@ -317,6 +320,8 @@ def set_threads(transport: "Transport", threads: int | None) -> int:
     omp_setting = os.environ.get("OMP_NUM_THREADS", "")
     omp_threads = int(omp_setting) if omp_setting.isdecimal() else 0
     thread_count = threads or omp_threads or share
+
+    # Rank 0 warns if OpenMP's variables leave cores idle, or ask for more threads than a rank has cores.
     if binding := _openmp_binding():
         if transport.rank == 0 and (sharing_ranks > 1 or not (threads or omp_threads)):
             _warn_once(

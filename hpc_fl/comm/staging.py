@@ -63,6 +63,7 @@ def stages_device_buffers(method: Method) -> Method:
             return method(*args, **kwargs)
         except DeviceBufferError:
             pass
+        # args[0] is the transport. The wrapper copies the buffers to the host, and calls this method again.
         return getattr(StagedTransport(args[0]), method.__name__)(*args[1:], **kwargs)
 
     return cast("Method", call)
@@ -112,6 +113,7 @@ class StagedTransport:
         self, sends: Addressed, receives: Addressed, tag: int = 0, shorter: Shorter = "any"
     ) -> Persistent:
         if any(is_device_buffer(buf) for buf, _ in (*sends, *receives)):
+            # The default implementation calls isend and irecv, which copy the buffers again in every run.
             return Transport.persistent(self, sends, receives, tag, shorter)
         return self._inner.persistent(sends, receives, tag, shorter)
 

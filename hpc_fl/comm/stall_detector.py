@@ -130,6 +130,8 @@ def _wait_at_exit() -> None:
         # Skip communicators with a dead rank, for which Open MPI would print an error.
         comms = (detector.transport.comm for detector in detectors)
         barriers = [comm.Ibarrier() for comm in comms if not _dead_ranks(comm)]
+
+        # While the barriers are incomplete, do the work of the detectors' stopped threads.
         began = checked = time.monotonic()
         while not MPI.Request.Testall(barriers):
             if (now := time.monotonic()) > began + exits.ALONE_AFTER:

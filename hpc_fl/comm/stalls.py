@@ -72,6 +72,7 @@ class RankState:
         return changed
 
     def _longest_wait(self) -> Wait | None:
+        """Return the call that has been blocking the longest, or None unless that is REPORT_AFTER seconds."""
         now = time.monotonic()
         line = _script_line()
         waits = [
@@ -79,6 +80,7 @@ class RankState:
             for calls in list(CALLS_BY_GROUP.values())
             if (call := calls.under_way) is not None
         ]
+        # A Wait includes the counters, so an equal one is the very same call and keeps its start time.
         self._since = {wait: self._since.get(wait, now) for wait in waits}
         longest = min(waits, key=self._since.__getitem__, default=None)
         if longest is None or now - self._since[longest] < REPORT_AFTER:
@@ -91,6 +93,7 @@ class Reports:
 
     def __init__(self, size: int, warn_after: float) -> None:
         self._size = size
+        # For each rank that waits or has ended: the time at which its report arrived, and its state.
         self._reports: dict[int, tuple[float, Wait | Ended]] = {}
         self._last_report = time.monotonic()
         self._patience = self._warn_after = warn_after
@@ -128,6 +131,7 @@ class Reports:
             gone = format_ranks(sorted(missed or ended))
             return f"{gone} ended, but others wait for it: {_describe_waits(waits)}; the job was ended"
 
+        # No deadlock is proven, so only warn. A rank reports a wait once that has lasted REPORT_AFTER.
         waited = REPORT_AFTER + now - min(self._reports[rank][0] for rank in waits)
         if waited >= self._warn_after:
             self._warn_after *= 2

@@ -174,6 +174,7 @@ class Transport(Protocol):
         in_flight: list[Request] = []
 
         def done() -> bool:
+            # A completed request is removed, as in wait. Requests are truthy, so the result is then True.
             return in_flight[-1].done() and bool(in_flight.pop())
 
         def wait() -> None:

@@ -42,6 +42,8 @@ def _full_precision() -> Iterator[None]:
         backends.cudnn.enabled = False
         if hasattr(backends, "fp32_precision"):  # since torch 2.9
             for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
+                # "none" makes a backend inherit its parent's precision. If that leaves the value as it was,
+                # "none" is what must be restored, or later changes of the parent would no longer apply.
                 before = matmul.fp32_precision
                 matmul.fp32_precision = "none"
                 is_inherited = matmul.fp32_precision == before
@@ -70,7 +72,8 @@ def agrees_despite_tf32(device: torch.device, compare: Callable[[], bool]) -> bo
 
     TF32 keeps 10 bits of an operand, and cuDNN and cuBLAS decide for each shape whether to use it.
     """
-    if (agrees := compare()) or device.type != "cuda":
+    agrees = compare()
+    if agrees or device.type != "cuda":
         return agrees
     with _FULL_PRECISION:
         return compare()

@@ -45,7 +45,8 @@ def sync_folder(path: Path) -> None:
 def create_private(path: Path) -> BinaryIO:
     """Create a file that only its owner can read, or warn that the mount ignores modes. Raises OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    if (mode := os.fstat(descriptor).st_mode & 0o777) & 0o077:
+    mode = os.fstat(descriptor).st_mode & 0o777
+    if mode & 0o077:  # The group or other users have some permission.
         logger.warning(
             "%s ignores file permissions, so other users may be able to read a private file (mode %o, not "
             "600). Restrict access to that folder, or use one on another file system.",

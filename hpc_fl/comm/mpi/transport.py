@@ -86,6 +86,7 @@ class MpiTransport(Transport):
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
 
+        # The ranks that share memory are those of this machine. `node` is the first of them.
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
         self.local_rank = machine.Get_rank()
         self.local_size = machine.Get_size()
@@ -100,12 +101,15 @@ class MpiTransport(Transport):
         self.name = f"{vendor} {'.'.join(map(str, version))}"
         self.concurrent = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         messages = operations.Messages(direct_device=self.direct_device)
+        # These validate a buffer and describe it to mpi4py as (memory, datatype): `_moved` for a collective
+        # that copies, `_reduced` for an allreduce, and `_addressed` for a send or a receive.
         self._moved = messages.moved
         self._reduced = messages.reduced
         self._allreduce = comm.Allreduce
         self._addressed = messages.addressed
         self._groups: WeakSet[MpiTransport] = WeakSet()
 
+        # The stall detector compares the ranks' counters, so all ranks need one name for this group.
         group_id = bytearray(os.urandom(8))
         comm.Bcast(group_id)
         self.calls = CallCounters(group_id.hex())
@@ -138,6 +142,7 @@ class MpiTransport(Transport):
         keep: Buffer | None = None,
         length: operations.ExpectedLength | None = None,
     ) -> Request:
+        """Call the nonblocking MPI function `start`, and return a Request that keeps `keep` alive."""
         try:
             request = start(*args)
         except MPI.Exception as error:
@@ -172,6 +177,7 @@ class MpiTransport(Transport):
     ) -> Persistent:
         for _, rank in (*sends, *receives):
             check_rank(rank, self.size, "rank")
+        # MPI's persistent requests are used only for host memory and waits without a limit.
         if self.timeout is not None or any(is_device_buffer(buf) for buf, _ in (*sends, *receives)):
             return super().persistent(sends, receives, tag, shorter)
         ranks = sorted({rank for _, rank in (*sends, *receives)})
@@ -254,6 +260,8 @@ class MpiTransport(Transport):
         check_rank(root, self.size, "root")
         source = self._moved(send)
         n = elements(send)
+
+        # Only the root has a receive buffer. MPI takes the count that arrives from each rank, not the total.
         target = None
         if self.rank != root:
             recv = None
@@ -283,6 +291,7 @@ class MpiTransport(Transport):
         check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source = operations.with_displacements(self._moved(send), send_counts)
         target = operations.with_displacements(self._moved(recv, written=True), recv_counts)
+        # The counts differ between ranks, so the ranks must agree on whether one MPI call can hold them.
         if operations.fits_everywhere(self, max(sum(send_counts), sum(recv_counts))):
             self._collective("alltoall", "Alltoallv", source, target)
         else:
@@ -293,8 +302,10 @@ class MpiTransport(Transport):
         """Run a collective as messages between its ranks, because MPI cannot count to its last offset."""
         self.calls.collectives += 1
         # Each rank begins with its successor, so that they do not all send to rank 0 first.
+        # A send is (buffer, destination).
         staggered = sorted(sends, key=lambda one: (one[1] - self.rank - 1) % self.size)
-        exchange(self, staggered, receives, cast("int", MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)), "no")
+        highest_tag = cast("int", MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
+        exchange(self, staggered, receives, highest_tag, "no")
 
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
@@ -312,11 +323,13 @@ class MpiTransport(Transport):
     def split(self, color: int, key: int = 0) -> "MpiTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
-        self._groups.add(child := self._new_group("split", lambda: self.comm.Split(color, key)))
+        child = self._new_group("split", lambda: self.comm.Split(color, key))
+        self._groups.add(child)
         return child
 
     def dup(self) -> "MpiTransport":
-        self._groups.add(child := self._new_group("dup", self.comm.Dup))
+        child = self._new_group("dup", self.comm.Dup)
+        self._groups.add(child)
         return child
 
     def _new_group(self, what: str, make: Callable[[], MPI.Comm]) -> "MpiTransport":
@@ -347,7 +360,7 @@ class MpiTransport(Transport):
         """Poll an agreement, so that the stall detector can still report while a rank is late."""
         agreed = array("i", [flags])
         with AGREEMENT_LOCK:
-            self.comm.Ack_failed()
+            self.comm.Ack_failed()  # A death that is not acknowledged would fail the agreement.
             request = self.comm.Iagree(agreed)
 
         def is_done() -> bool:

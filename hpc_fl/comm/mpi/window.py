@@ -26,6 +26,7 @@ from hpc_fl.errors import TransportError, TransportTimeout
 
 _POLL_SECONDS: Final = 500e-6
 _ITEM: Final = 4
+"""The bytes of a float32."""
 _BEGIN: Final = np.array([1], np.int8)
 _END: Final = np.array([-1], np.int8)
 
@@ -65,10 +66,10 @@ class MpiWindow(Window):
         self._win.Unlock(self.rank)
         self._comm.Barrier()  # no rank writes until all memory is zeroed
 
-        self._sent = np.zeros(comm.Get_size(), np.int64)
+        self._sent = np.zeros(comm.Get_size(), np.int64)  # the number of notices sent to each rank
         self._local_ranks = _same_machine(self._comm)
         self._notice = np.zeros(1, np.int8)
-        self._writers = self._notices = 0
+        self._writers = self._notices = 0  # the remote writes in progress, and the notices received
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name=f"rank {self.rank} window", daemon=True)
         self._thread.start()
@@ -96,7 +97,7 @@ class MpiWindow(Window):
         """Drive MPI's progress, receive writers' begin and end notices, and return their total so far."""
         while self._comm.Iprobe():
             self._comm.Recv(self._notice)
-            self._writers += int(self._notice[0])
+            self._writers += int(self._notice[0])  # +1 for a begin, and -1 for an end
             self._notices += 1
         time.sleep(0)  # lets the other threads have the GIL
         return self._notices

@@ -80,6 +80,7 @@ class Hub:
             messages = self.messages[key]
             messages[rank] = message
             self.changed.notify_all()
+            # The wait ends once every rank of the group (key[0]) has either posted a message or died.
             if not self.changed.wait_for(
                 lambda: self.failure or len(messages.keys() | self._dead_ranks(key[0])) == size, self.timeout
             ):

@@ -38,6 +38,7 @@ def unless_abandoned(call: Callable[[], T], abandoned: threading.Event, discard:
     threading.Thread(target=run, name="hpc_fl connect", daemon=True).start()
     while not wait([future], _GLANCE_SECONDS).done:
         if abandoned.is_set():
+            # A late error is ignored, and a late result goes to `discard`.
             future.add_done_callback(lambda late: late.exception() or discard(late.result()))
             raise AbandonedError("the group has ended")
     return future.result()

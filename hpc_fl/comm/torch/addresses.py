@@ -64,6 +64,8 @@ def own_addresses() -> list[tuple[str, str]]:
     addresses = []
     if libc.getifaddrs(ctypes.byref(first)):
         raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
+
+    # Walk the linked list. entry.address[0] is the address family, of which only IPv4 and IPv6 count.
     pointer = first.value
     while pointer:
         entry = _InterfaceAddress.from_address(pointer)
@@ -214,6 +216,7 @@ def outward_address(peer: str | None = None) -> str:
 
 
 def _default_route_interfaces() -> list[str]:
+    """Return the interfaces that have a default route: to 0.0.0.0 in IPv4, or with an empty IPv6 prefix."""
     names = []
     with suppress(OSError):
         routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
@@ -236,6 +239,7 @@ def listening_sockets() -> list[tuple[str, int]]:
         for row in (line.split() for line in table.read_text().splitlines()[1:]):
             if row[3] == _LISTENING and f"socket:[{row[9]}]" in open_files:
                 address, port = row[1].split(":")
+                # The kernel prints an address as 32-bit words in this machine's byte order.
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
                 packed_address = struct.pack(f"={len(words)}I", *words)
                 listening.append((str(ip_address(packed_address)), int(port, 16)))

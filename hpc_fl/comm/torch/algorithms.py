@@ -2,6 +2,8 @@
 
 The trees and the allgather take about log2 P messages per rank. Bruck, Ho, Kipnis, Upfal, Weathersby:
 Efficient Algorithms for All-to-All Communications in Multiport Message-Passing Systems, IEEE TPDS 1997.
+
+Each collective is a generator that yields the future of a receive, and is resumed when that has completed.
 """
 
 from collections.abc import Sequence
@@ -52,7 +54,8 @@ def allgather(relay: Relay, mine: Array, counts: Sequence[int], out: Array) -> S
         held += incoming
 
     wrap = ends[size - rank]  # where rank 0's array begins
-    out[out.size - wrap :], out[: out.size - wrap] = rotated[:wrap], rotated[wrap:]
+    out[out.size - wrap :] = rotated[:wrap]
+    out[: out.size - wrap] = rotated[wrap:]
 
 
 def _children(place: int, size: int) -> list[int]:
@@ -64,9 +67,11 @@ def _children(place: int, size: int) -> list[int]:
 
 def gather(relay: Relay, mine: Array, out: Array | None, root: int) -> Steps:
     """Write the ranks' arrays of one length to ``out`` of ``root``, along a binomial tree."""
-    place = (relay.rank - root) % relay.size
+    place = (relay.rank - root) % relay.size  # this rank's number in a tree whose root is 0
     parent_distance = place & -place  # the lowest set bit, and 0 for the root
     subtree_size = min(parent_distance or relay.size, relay.size - place)
+
+    # Row i is the array of place + i. The child at distance `step` brings at most `step` rows.
     rows = np.empty((subtree_size, mine.size), mine.dtype)
     rows[0] = mine
     for step in _children(place, relay.size):
@@ -74,7 +79,7 @@ def gather(relay: Relay, mine: Array, out: Array | None, root: int) -> Steps:
     if out is None:
         relay.send(rows, relay.rank - parent_distance)
     else:
-        out[:] = np.roll(rows, root, 0).reshape(-1)
+        out[:] = np.roll(rows, root, 0).reshape(-1)  # from the order of places to that of ranks
 
 
 def tree_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
@@ -113,6 +118,7 @@ def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
         start = ((rank + 1) * per_rank + number) % (size * per_rank) * length
         return array[start : start + length]
 
+    # Segments move towards the lower ranks. A rank passes on each segment after it has received it.
     for number in range(_IN_FLIGHT):
         relay.send(segment(number), rank - 1)
     for number in range(total_steps):

@@ -43,6 +43,7 @@ class BackendRequest(Pending):
     def done(self) -> bool:
         if not super().done():
             return False
+        # The future holds the list of launched works. Finished ones are removed from that list for good.
         works: list[Any] = self.future.result()
         while works and works[-1].is_completed():
             self._finish(works[-1])
@@ -84,6 +85,7 @@ class BackendRequest(Pending):
                 raise error
 
     def _diagnose(self, cause: RuntimeError) -> TransportError:
+        """Return the error for a failure of NCCL. It names the dead rank if the links notice one in time."""
         end = time.monotonic() + _DIAGNOSIS_SECONDS
         while time.monotonic() < end:
             if error := self._group.failure(self.what) or self._exited_peer():

@@ -3,6 +3,9 @@
 The ranks meet once through what the launcher offers: a store or MPI. There they learn whether they share a
 host, and where rank 0 listens. From then on they use only their own store and monitor, so a script may call
 ``init_process_group`` and ``destroy_process_group`` at any time. These last until the process exits.
+
+A meeting is a call ``meeting(topic, offer, answer)`` on all ranks. Rank 0 applies the function ``answer`` to
+the list of all offers, and every rank gets the result.
 """
 
 import os
@@ -93,6 +96,7 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
     with watching(group) as patience, connection_errors(rank, size):
         meeting = meeting_in([store], _name_of(members), rank, size, patience)
         # After a new init_process_group, the same numbers may stand for other processes.
+        # Earlier connections are therefore reused only if all ranks know them under one name.
         candidates = {job.name: job for job in _jobs.values() if (job.rank, job.size) == (rank, size)}
         shared_name = meeting("jobs", {"names": list(candidates)}, _find_shared_job)["name"]
         job = candidates[shared_name] if shared_name else Job(rank, size, meeting, interface, host_of(store))
@@ -102,6 +106,7 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
 
 
 def _find_shared_job(offers: list[Message]) -> Message:
+    """Return the name of a Job that every rank has offered, or None as the name if there is none."""
     shared_names = set.intersection(*(set(offer["names"]) for offer in offers))
     return {"name": min(shared_names, default=None)}
 
@@ -168,6 +173,7 @@ class Job:
         """The transports that stay open, by whether they may use NCCL. All others duplicate them."""
 
         self.name, self._address = introduce(meeting, rank, interface, master)
+        # Only rank 0 runs the lambda, and every rank gets its result. The token admits to the coordinator.
         root = meeting("ports", {}, lambda _: self._listen())
         token = bytes.fromhex(root["token"])
         if rank == 0:
@@ -227,6 +233,7 @@ def _start_coordinator(listener: socket.socket, size: int, token: bytes) -> Chan
             with suppress(TimeoutError, ConnectionError):
                 connection, _ = listener.accept()
                 connection.settimeout(_GREETING_SECONDS)
+                # A rank greets with the token and then its number. Anyone else is disconnected.
                 greeting = connection.recv(_TOKEN_BYTES + _RANK_BYTES)
                 if secrets.compare_digest(greeting[:_TOKEN_BYTES], token):
                     connections[int.from_bytes(greeting[_TOKEN_BYTES:])] = connection

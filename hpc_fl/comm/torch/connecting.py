@@ -33,7 +33,7 @@ def connect_all(
                 raise OSError(f"rank {peer} at {listeners[peer][0]}: {error.strerror or error}") from None
         higher_ranks = set(range(rank + 1, len(listeners)))
         _accept(listener, mesh_id, higher_ranks, connections, end)
-        on_failure.pop_all()
+        on_failure.pop_all()  # All are connected, so the callback must not close them.
     return connections
 
 
@@ -42,6 +42,7 @@ def _accept(
 ) -> None:
     """Add the ``expected`` ranks to ``found``. A stranger is disconnected, and delays nobody."""
     with selectors.DefaultSelector() as selector, ExitStack() as strangers:
+        # At the end, close the connections that are still registered, which have not finished a greeting.
         strangers.callback(lambda: _close_all(key.data[0] for key in selector.get_map().values() if key.data))
         selector.register(listener, selectors.EVENT_READ)
         while expected:
@@ -54,6 +55,7 @@ def _accept(
                     selector.register(connection, selectors.EVENT_READ, (connection, bytearray()))
                 elif _has_greeted(*key.data):
                     connection, greeting = selector.unregister(key.fileobj).data
+                    # A greeting that was cut short is padded, so that it unpacks but matches no rank.
                     name, peer = _GREETING.unpack(greeting.ljust(_GREETING.size, b"\xff"))
                     if name == mesh_id.encode() and peer in expected:
                         expected.remove(peer)

@@ -3,7 +3,13 @@
 The sender offers its tensor in an ordinary message, which the receiver matches by tag. If the receive has a
 fitting buffer on another GPU, the two ranks agree on a place in the launch order, and NCCL moves the bytes.
 Otherwise the receiver declines, and the sender sends a host copy. Each direction between two GPUs has its
-own communicator, so opposite transfers overlap.
+own communicator, so opposite transfers overlap. The negotiation consists of these int64 messages::
+
+    sender -> receiver   serial, GPU id, bytes   the offer, whose serial is the tag of all later messages
+    receiver -> sender   GPU id, time            its proposal for the launch order, or _DECLINED as the time
+    sender -> receiver   time                    the later of both proposals, or the data after a decline
+
+The steps are generators. Each yields a future, and is resumed with that future's result.
 """
 
 from concurrent.futures import Future
@@ -57,6 +63,7 @@ class DeviceMessage:
         return request
 
     def _offer(self, posted: PostedTensor) -> Steps:
+        """Run the sender's side of the negotiation."""
         group = self._group
         data = _flat_bytes(posted.tensor)
         self._serial = group.mesh.allot()
@@ -64,7 +71,8 @@ class DeviceMessage:
         offer = as_bytes(np.array([self._serial, gpu, data.numel()], np.int64))
         yield group.send(self._what, offer, self._peer, self._channel, self._tag, Kind.OFFER).future
 
-        peer_gpu, peer_time = _integers((yield self._listen(None)))
+        reply = yield self._listen(None)
+        peer_gpu, peer_time = _integers(reply)
         if peer_time == _DECLINED:
             self._nccl.notice_staging(SHARED_GPU if peer_gpu == gpu else MIXED_DEVICES)
             with posted.stream(data):
@@ -81,6 +89,7 @@ class DeviceMessage:
         return [(yield self._nccl.order.decide(ticket, time, launch))]
 
     def _receive_on_host(self, target: Bytes, shorter: Shorter) -> Steps:
+        """Receive into host memory. Plain data lands there at once, and an offer is declined."""
         message = yield self._match(target, shorter)
         if message.offer:
             self._serial = _integers(message)[0]
@@ -89,6 +98,7 @@ class DeviceMessage:
         return []
 
     def _receive_on_gpu(self, posted: PostedTensor, shorter: Shorter) -> Steps:
+        """Receive into a GPU tensor: through NCCL if an offer fits, and otherwise from a host message."""
         target = _flat_bytes(posted.tensor)
         message = yield self._match(None, shorter)
         if message.offer:
@@ -105,6 +115,7 @@ class DeviceMessage:
         return []
 
     def _accept(self, posted: PostedTensor, target: Tensor, their_gpu: int) -> Steps:
+        """Accept an offer: propose a time, learn the sender's decision, and launch NCCL's receive then."""
         group = self._group
         order = self._nccl.order
         gpu = self._nccl.gpu_id(target.device)
@@ -113,21 +124,25 @@ class DeviceMessage:
             self._tell(gpu, ticket.time)
             (time,) = _integers((yield self._listen(None)))
             members = [(group.scope.members[self._peer], their_gpu), (group.mesh.rank, gpu)]
+            # The arguments of recv are the tensors, the sender's rank in this communicator, and the tag.
             launch = self._nccl.launcher(
                 members, posted, target, lambda backend: backend.recv([target], 0, 0)
             )
             return [(yield order.decide(ticket, time, launch))]
         finally:
-            order.withdraw(ticket)
+            order.withdraw(ticket)  # After an error, an undecided ticket would block all later operations.
 
     def _match(self, target: Bytes | None, shorter: Shorter) -> Future[Message]:
+        """Post the receive of the sender's first message, which has the caller's tag."""
         return self._group.receive(self._what, target, self._peer, self._channel, self._tag, shorter).future
 
     def _tell(self, *integers: int) -> None:
+        """Send the peer the next message of this negotiation."""
         data = as_bytes(np.array(integers, np.int64))
         self._group.send(self._what, data, self._peer, Channel.DEVICE, self._serial)
 
     def _listen(self, target: Bytes | None, shorter: Shorter = "any") -> Future[Message]:
+        """Post the receive of the peer's next message in this negotiation."""
         return self._group.receive(
             self._what, target, self._peer, Channel.DEVICE, self._serial, shorter
         ).future

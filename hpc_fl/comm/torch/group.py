@@ -52,6 +52,7 @@ class Group:
 
     def failure(self, what: str, peer: int | None = None) -> TransportError | None:
         """Return the error that ends a collective, or an exchange with `peer`, or None if there is none."""
+        # The mailbox judges by a key. On a collective's channel, such as SUM, any member's crash counts.
         key = self._key(self.rank, Channel.SUM, 0) if peer is None else self._key(peer, Channel.DEVICE, 0)
         return self.mesh.mailbox.failure(key, what)
 
@@ -66,7 +67,7 @@ class Group:
             mesh.mailbox.deliver(key, Message(data.copy()))
         elif error is None:
             receipt = mesh.links.send(kind, key, data)
-            if data.size > FRAME_BYTES:
+            if data.size > FRAME_BYTES:  # It is not copied, so the send ends only with the peer's receipt.
                 return self.receive(what, None, dest, Channel.RECEIPT, receipt)
 
         sent = Pending(what, None, self.calls)
@@ -100,7 +101,8 @@ class Group:
         """Start the messages of a collective, given by rank. Their lengths must match exactly."""
         if error := self.failure(what):
             raise error
-        self.calls.collectives += channel == Channel.COLLECTIVE
+        if channel == Channel.COLLECTIVE:  # Other channels carry steps of a call that is counted as a whole.
+            self.calls.collectives += 1
         ranks = [*self.others, self.rank]
         requests: list[Pending] = [
             self.receive(f"{what}, waiting for rank {rank}", as_bytes(receives[rank]), rank, channel)
@@ -116,7 +118,8 @@ class Group:
         """Start a collective whose messages pass through other ranks. It advances in the background."""
         if error := self.failure(what):
             raise error
-        self.calls.collectives += channel == Channel.COLLECTIVE
+        if channel == Channel.COLLECTIVE:
+            self.calls.collectives += 1
         request = Pending(what, self.timeout, self.calls)
         advance(_Relay(self, what, channel, next(self._tags[channel])).run(algorithm), request.future)
         return request
@@ -172,6 +175,7 @@ class _Relay:
         ).future
 
     def run(self, algorithm: Callable[[Relay], Steps]) -> Steps:
+        """Run the algorithm, and then wait for its sends. If a rank has exited, tell the whole group."""
         try:
             yield from algorithm(self)
             for sent in self._sends:  # noqa: UP028 - a list's iterator cannot be sent the results

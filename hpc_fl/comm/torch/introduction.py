@@ -37,6 +37,7 @@ def introduce(
     Raises:
         ConfigError: On all ranks, if a rank lacks its interface, or other hosts cannot reach that interface.
     """
+    # In each meeting, rank 0 applies the function to all ranks' offers, and every rank gets the result.
     job = meeting("hosts", {"host": addresses.host_id()}, _count_hosts)
     if job["hosts"] == 1:
         return Introduction(job["name"], address or addresses.loopback())

@@ -47,13 +47,15 @@ class LaunchOrder:
                 self._thread = threading.Thread(target=self._serve, name="hpc_fl nccl", daemon=True)
                 self._thread.start()
             self._clock += 1
-            self._tickets.append(ticket := Ticket(self._clock * self._size + self._rank))
+            # time = clock * size + rank, so that no two ranks propose the same time.
+            ticket = Ticket(self._clock * self._size + self._rank)
+            self._tickets.append(ticket)
             return ticket
 
     def decide(self, ticket: Ticket, time: int, launch: Callable[[], Any]) -> Future[Any]:
         """Schedule `launch` at `time`, the latest of all proposals, and return the future of its result."""
         with self._changed:
-            self._clock = max(self._clock, time // self._size)
+            self._clock = max(self._clock, time // self._size)  # Later proposals must exceed this time.
             ticket.time = time
             ticket.launch = launch
             self._changed.notify()
@@ -69,7 +71,9 @@ class LaunchOrder:
     def fail(self, error: TransportError) -> None:
         """Fail all waiting and future operations, and let the thread end."""
         with self._changed:
-            self._error, waiting, self._tickets = error, self._tickets, []
+            self._error = error
+            waiting = self._tickets
+            self._tickets = []
             self._changed.notify()
         for ticket in waiting:
             ticket.launched.set_exception(error)
@@ -80,6 +84,7 @@ class LaunchOrder:
             self._thread.join(_JOIN_SECONDS)
 
     def _next(self) -> Ticket | None:
+        """Wait until the earliest ticket is decided, and remove and return it. Return None after `fail`."""
         with self._changed:
             while self._error is None:
                 first = min(self._tickets, key=lambda ticket: ticket.time, default=None)

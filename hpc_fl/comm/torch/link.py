@@ -60,7 +60,7 @@ def pack_header(kind: int, serial: int, address: tuple[int, ...], length: int) -
 def _unpack_header(data: Bytes) -> tuple[int, ...]:
     """Return the fields of the header with which ``data`` begins, or raise _BadMessageError."""
     packed, checksum = _HEADER.unpack_from(data.data)
-    fields = _FIELDS.unpack(packed)
+    fields = _FIELDS.unpack(packed)  # The first is the kind, and the last the length.
     if checksum != crc32(packed) or not Kind.DATA <= fields[0] <= Kind.GOODBYE:
         raise _BadMessageError(
             "a corrupt message header. Check the network, and that all ranks run the same version of hpc_fl"
@@ -104,11 +104,12 @@ class _Link:
         poller.register(connection, select.EPOLLIN)
 
     def send(self, kind: Kind, address: tuple[int, ...], data: Bytes) -> int:
+        """Send a message without blocking, and return its serial. :meth:`flush` sends what did not fit."""
         with self.lock:
             self._serial += 1
             header = pack_header(kind, self._serial, address, data.size)
             sent = 0
-            if not self._unsent:
+            if not self._unsent:  # Otherwise the message must queue behind the earlier ones.
                 try:
                     sent = self.socket.sendmsg([header, data.data])
                 except BlockingIOError:
@@ -117,6 +118,7 @@ class _Link:
                     return self._serial
                 if sent == len(header) + data.size:
                     return self._serial
+                # Wake the links' thread when the socket has room again.
                 self._poller.modify(self.socket, select.EPOLLIN | select.EPOLLOUT)
 
             # Queue what the socket has not taken. Only a short message is copied.
@@ -129,7 +131,8 @@ class _Link:
         with self.lock:
             try:
                 while self._unsent:
-                    if rest := memoryview(self._unsent[0])[self.socket.send(self._unsent[0]) :]:
+                    sent = self.socket.send(self._unsent[0])
+                    if rest := memoryview(self._unsent[0])[sent:]:
                         self._unsent[0] = rest
                         return
                     self._unsent.popleft()
@@ -180,7 +183,7 @@ class Links:
 
         A long message is read in place until the peer sends the receipt, and a short one has none.
         """
-        return self._links[key.peer].send(kind, key[1:], data)
+        return self._links[key.peer].send(kind, key[1:], data)  # key[1:] is (context, channel, tag).
 
     def sever(self) -> None:
         """End all connections at once. The peers take this rank for crashed."""
@@ -199,6 +202,7 @@ class Links:
 
     def is_interrupted(self) -> bool:
         """Return whether the calling thread may be inside this object's code, as a finalizer can be."""
+        # A lock that stays taken for a second is assumed to be held by the calling thread itself.
         end = time.monotonic() + 1
         while any(link.lock.locked() for link in self._links.values()) and time.monotonic() < end:
             time.sleep(1e-3)
@@ -213,6 +217,7 @@ class Links:
                     if events & select.EPOLLOUT:
                         link.flush()
                     try:
+                        # Any other event is data or an error, and a read finds out which.
                         if events != select.EPOLLOUT and not self._read(link):
                             self._end(open_links.pop(descriptor), crashed=False)
                     except BlockingIOError:
@@ -228,6 +233,7 @@ class Links:
             self._poller.close()
 
     def _end(self, link: _Link, *, crashed: bool) -> None:
+        """Close a link, and fail the receives that depend on it, including one that is half read."""
         link.close()
         self._mailbox.lose(link.peer, crashed=crashed)
         if (unfinished := link.arriving) is not None and unfinished.receive is not None:
@@ -239,6 +245,7 @@ class Links:
 
     def _read(self, link: _Link) -> bool:
         """Read what has arrived. Return False after the peer's last message. Raise OSError if it is gone."""
+        # Continue an incomplete message. If its array is read-only, _begin has decided to drop the bytes.
         if (arriving := link.arriving) is not None:
             rest = arriving.message.data[arriving.filled :]
             room = rest if rest.flags.writeable else self._scratch[: rest.size]
@@ -272,7 +279,7 @@ class Links:
             self._mailbox.revoke(key.context)
             self._on_failure()
         elif kind == Kind.MISSING:
-            self._mailbox.miss(key.context, key.tag)
+            self._mailbox.miss(key.context, key.tag)  # The tag is the peer that has exited.
         else:
             self._mailbox.deliver(key, message)
 
@@ -292,6 +299,7 @@ class Links:
                 raise _too_long(length) from None
             data[: start.data.size] = start.data
 
+        # The sender of a long message waits for a receipt, which is sent once a receive takes the message.
         receipt = partial(self.send, Kind.DATA, key._replace(channel=Channel.RECEIPT, tag=serial))
         message = Message(data, start.offer, receipt if length > FRAME_BYTES else None)
         return _Arriving(key, message, receive, start.data.size)

@@ -38,7 +38,7 @@ class Channel(IntEnum):
 
 
 class Key(NamedTuple):
-    """The address of a message. `peer` is the other side's rank in the whole mesh."""
+    """The address of a message. `peer` is the other side's rank in the whole mesh, `context` a group's id."""
 
     peer: int
     context: int
@@ -123,7 +123,7 @@ class Receive(Pending):
         target = self.target
         if target is None or message.offer:
             message = message.kept()
-        elif data is not target:
+        elif data is not target:  # Otherwise the link has read the bytes straight into the target.
             try:
                 check_length(self.what, data.size, target.size, self._shorter)
             except TransportError as error:
@@ -187,6 +187,8 @@ class Mailbox:
 
         # A collective may wait for a living rank that itself waits for the crashed one.
         is_collective = key.channel in (Channel.COLLECTIVE, Channel.SUM)
+        # It therefore fails if any member has crashed (_gone is True) or has exited in the middle of one.
+        # Other operations fail only if their own peer is gone.
         dead = [
             rank
             for rank, peer in enumerate(scope.members)
@@ -255,6 +257,7 @@ class Mailbox:
         return scope is not None and not self._revoked.isdisjoint((scope.context, *scope.ancestors))
 
     def _fail_hopeless(self) -> None:
+        """Remove the posted receives that can no longer complete, and fail them outside the lock."""
         with self._lock:
             hopeless = [key for key in self._posted if self.failure(key, "") is not None]
             failed = [

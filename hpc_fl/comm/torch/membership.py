@@ -15,7 +15,7 @@ def gather_living(group: Group, what: str, value: int) -> dict[int, int]:
     A rank that dies while it sends may reach only some ranks. Each rank in turn therefore imposes its table
     on the others, and the tables are equal after the turn of the first rank that survives.
     """
-    table = np.full(group.size, -1, np.int64)
+    table = np.full(group.size, -1, np.int64)  # -1 marks a rank whose value has not arrived.
     table[group.rank] = value
 
     def send(part: slice) -> None:
@@ -26,9 +26,12 @@ def gather_living(group: Group, what: str, value: int) -> dict[int, int]:
         with suppress(DeadRanksError):
             group.receive(what, as_bytes(table[part]), rank, Channel.MEMBERSHIP).wait()
 
+    # 1. Each rank sends its own value to all others.
     send(slice(group.rank, group.rank + 1))
     for rank in group.others:
         receive(slice(rank, rank + 1), rank)
+
+    # 2. Each rank in turn sends its whole table, which overwrites the others' tables.
     for rank in range(group.size):
         if rank == group.rank:
             send(slice(None))

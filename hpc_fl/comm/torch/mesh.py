@@ -169,7 +169,8 @@ class Lease:
     """Closes a mesh when the last reference to the lease is dropped, even if groups are still open."""
 
     def __init__(self, mesh: Mesh) -> None:
-        weakref.finalize(self, mesh.close_from_finalizer).atexit = False
+        finalizer = weakref.finalize(self, mesh.close_from_finalizer)
+        finalizer.atexit = False  # The mesh has an exit handler of its own.
 
 
 @contextmanager

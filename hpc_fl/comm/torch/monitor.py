@@ -77,6 +77,7 @@ class Channel:
         if b"\n" in data:
             *lines, self._received = self._received.split(b"\n")
         with suppress(ValueError):
+            # Every line must begin a JSON object, the unfinished one too. An empty one passes this test.
             are_objects = all(line[:1] in b"{" for line in (*lines, self._received))
             if are_objects and len(self._received) <= _LONGEST_LINE:
                 return list(map(json.loads, lines))
@@ -110,7 +111,7 @@ class Coordinator:
         selector = selectors.DefaultSelector()
         for rank, channel in enumerate(self._channels):
             selector.register(channel.connection, selectors.EVENT_READ, rank)
-        first: tuple[int, int] | None = None
+        first: tuple[int, int] | None = None  # the rank that claimed a failure first, and its exit code
         while not self._reports.all_ended():
             for key, _ in selector.select(stalls.CHECK_INTERVAL):
                 rank = key.data
@@ -125,6 +126,7 @@ class Coordinator:
                     selector.unregister(channel.connection)
                     if first is None:
                         self._announce(f"rank {rank} {channel.ending}; the job was ended\n")
+                    # After a claim, the job lasts until the claiming rank has printed its error and exited.
                     if first is None or first[0] == rank:
                         return True
             if first is None and (deadlock := self._reports.check()):
@@ -182,7 +184,7 @@ class Monitor:
                         self.first = tuple(message["failed"])
                         self.decided.set()
                         continue
-                    self.released.set()
+                    self.released.set()  # The only other message is "release".
                     if self.first is None:
                         return
             if self._parent is not None:
@@ -193,7 +195,7 @@ class Monitor:
         if self.first is None:
             self.first = None, EXIT_FAILURE
             self.decided.set()
-            if self.rank == 1:
+            if self.rank == 1:  # Rank 0 is gone, so rank 1 reports that, and the others give it time.
                 _print_once(f"rank 0 {self.channel.ending}; the job was ended\n", besides=self)
             else:
                 time.sleep(_HEAD_START_SECONDS)
@@ -230,12 +232,14 @@ def _wait_for_turn(code: int) -> None:
         return
     if threading.current_thread() is threading.main_thread():
         _script_ended.set()
-    if _failing.acquire(blocking=False):
+    if _failing.acquire(blocking=False):  # It is never released, so only one thread of a process claims.
         for monitor in active:
             monitor.channel.send(claim=code)
         oldest = active[0]
         if not oldest.decided.wait(_ANSWER_SECONDS) or oldest.first == (oldest.rank, code):
             return
+
+    # Another rank or thread prints its error. The monitor normally ends this process during the sleep.
     time.sleep(_ANSWER_SECONDS)
     wait_for_handlers(_script_ended)
     exit_now(code)
@@ -246,7 +250,8 @@ def exit_now(code: int) -> NoReturn:
     with suppress(OSError, ValueError):  # the script may have closed its output
         sys.stdout.flush()
         let_mpirun_read()
-    os._exit(next((monitor.first[1] for monitor in _monitors if monitor.first is not None), code))
+    known_codes = (monitor.first[1] for monitor in _monitors if monitor.first is not None)
+    os._exit(next(known_codes, code))
 
 
 def wait_first_at_exit() -> None:

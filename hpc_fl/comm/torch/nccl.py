@@ -137,6 +137,7 @@ class Nccl:
         call: Callable[[Any], Any],
     ) -> Any:
         """Launch a collective of ``group`` in the common order. Return its work, or None for shared GPUs."""
+        # The ranks exchange their GPUs' ids and their proposed times. All launch at the latest of these.
         ticket = self.order.propose()
         try:
             table = group.allgather(what, self.gpu_id(part.device), ticket.time, channel=channel)
@@ -155,6 +156,7 @@ class Nccl:
             logger.warning("GPU tensors are staged through host memory instead of NCCL, because %s.", reason)
 
     def _communicator(self, members: tuple[tuple[int, int], ...]) -> Any:
+        """Return the communicator of these (rank, GPU) pairs, and create it on first use."""
         if members not in self._communicators:
             backend: Any = dist.ProcessGroupNCCL
             name = f"hpc_fl-{self._mesh.id}-{self.scope.context}-{digest(members)}"
@@ -194,7 +196,9 @@ class Nccl:
         self.order.join()
         while self._communicators:
             _, communicator = self._communicators.popitem()
-            (getattr(communicator, "shutdown", None) or communicator._shutdown)()  # the name in torch 2.6
+            # In torch 2.6, the method is named _shutdown.
+            shutdown = getattr(communicator, "shutdown", None) or communicator._shutdown
+            shutdown()
 
 
 @contextmanager

@@ -57,7 +57,7 @@ class Patience:
     """
 
     seconds: float | None = None
-    check: Callable[[], object] = bool
+    check: Callable[[], object] = bool  # By default it does nothing: bool() only returns False.
 
 
 PATIENT: Final = Patience()
@@ -100,6 +100,7 @@ def meet(
     results: list[Message] = []
 
     def missing() -> list[int]:
+        """Reply to rank 0's newest call for offers. Return [0] until its answer holds this rank's ticket."""
         if store.check(["call"]) and (call := store.get("call").decode()) not in calls:
             calls.add(call)
             store.set(f"{call}/{rank}", json.dumps([ticket, offer]))
@@ -109,6 +110,7 @@ def meet(
                 results.append(result)
         return [] if results else [0]
 
+    # Rank 1 warns that rank 0 is late. Once rank 0 has called, rank 0 itself names the late ranks.
     _wait(missing, size, patience, speaks=rank == 1, silenced=lambda: bool(calls))
     return results[0]
 
@@ -154,7 +156,11 @@ def _wait(
     speaks: bool,
     silenced: Callable[[], bool] = bool,
 ) -> None:
-    """Poll until none of `size` ranks is `missing`. If this rank `speaks`, it says for whom it waits."""
+    """Poll until `missing()`, which lists the late ones of `size` ranks, is empty.
+
+    If this rank `speaks`, it warns for whom it waits. While `silenced()` is True, `missing()` need not name
+    the ranks that are really late, so there is no warning and the error names none.
+    """
     began = time.monotonic()
     warn_after = stalls.WARN_AFTER
     while ranks := missing():
@@ -175,7 +181,7 @@ def _wait(
         if speaks and waited > warn_after and not silenced():
             warn_after *= 2
             print_and_log(__name__, logging.WARNING, f"waiting for {waited:.0f} s in start: {text}{_hint()}")
-        time.sleep(min(_LONGEST_SLEEP, 0.002 + waited / 20))
+        time.sleep(min(_LONGEST_SLEEP, 0.002 + waited / 20))  # Poll often at first, and then ever less.
 
 
 def _hint() -> str:
@@ -233,6 +239,7 @@ def launcher_stores(launch: Launch, members: Sequence[int], interface: str | Non
 
 
 def _open_stores(launch: Launch, members: Sequence[int], interface: str | None) -> list[TCPStore]:
+    """Serve the stores on the first member, one for each address. Connect to one on the other members."""
     host, port = _master(launch)
     candidates = _store_addresses(host, launch, interface)
     # After destroy_process_group, the script's own store lives on for as long as something refers to it.
@@ -274,6 +281,7 @@ def _master(launch: Launch) -> tuple[str, int]:
 
 def slurm_host(nodes: str) -> str:
     """Return the address or name of the first node in a Slurm host list, such as "gpu[07-09],login1"."""
+    # Each range in brackets is replaced by its first number, which gives "gpu07,login1".
     first = re.sub(r"\[(\d+)[^\]]*\]", r"\1", nodes).partition(",")[0]
     if (scontrol := shutil.which("scontrol")) is None:  # as in many containers
         return first
@@ -291,7 +299,7 @@ def _store_addresses(host: str, launch: Launch, interface: str | None) -> list[s
 
     first, *others = addresses.resolve_all(host)
     outward = [address for _, address in addresses.own_addresses() if not addresses.is_loopback(address)]
-    if host == first or not addresses.is_loopback(first):
+    if host == first or not addresses.is_loopback(first):  # host == first if it is a numeric address.
         return [first, *(address for address in others if address in outward)]
     # The name is this host's own. The other hosts resolve it to an address that is unknown here.
     likely = addresses.chosen_address(interface), addresses.outward_address(), *outward

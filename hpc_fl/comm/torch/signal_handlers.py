@@ -42,6 +42,7 @@ def _is_of_script(handler: object) -> bool:
 
 def _is_running(handlers: Sequence[object]) -> bool:
     """Return whether the main thread is inside one of these functions, methods, partials or objects."""
+    # A partial keeps its function in `func`, and a callable object runs the __call__ of its class.
     functions = [getattr(handler, "func", handler) for handler in handlers]
     functions += [type(function).__call__ for function in functions]
     codes = {getattr(function, "__code__", None) for function in functions}

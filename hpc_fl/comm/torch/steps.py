@@ -9,7 +9,11 @@ Steps: TypeAlias = Generator[Future[Any], Any, Any]
 
 
 def advance(steps: Steps, outcome: Future[Any], finished: Future[Any] | None = None) -> None:
-    """Run `steps` to its next wait, and again whenever a wait ends, until `outcome` is complete."""
+    """Run `steps` to its next wait, and again whenever a wait ends, until `outcome` is complete.
+
+    `finished` is the future that `steps` yielded last, or None at the start. Its result is sent into the
+    generator, or its error raised there. `outcome` gets what the generator returns or raises.
+    """
     try:
         while finished is None or finished.done():
             error = None if finished is None else finished.exception()
@@ -20,4 +24,5 @@ def advance(steps: Steps, outcome: Future[Any], finished: Future[Any] | None = N
     except Exception as failure:
         outcome.set_exception(failure)
     else:
+        # The newest future is still pending. The thread that completes it continues from here.
         finished.add_done_callback(lambda done: advance(steps, outcome, done))

@@ -56,6 +56,7 @@ class Sums:
         """
         group = self._group
         nccl = self._nccl
+        # From here on, either `posted` is a GPU buffer that NCCL takes, or `array` is a flat host array.
         posted = None if nccl is None else nccl.post(buf)
         if posted is None or not _suits_nccl(posted.tensor):
             posted = None
@@ -67,6 +68,7 @@ class Sums:
             return RequestGroup([])
         if posted is not None:
             return self._in_order(partial(self._negotiate, posted, op), blocking=blocking)
+        # Another rank may have its buffer on a GPU, so a host buffer must join the negotiation too.
         if nccl is not None and array.nbytes > CONTROL_BYTES:
             return self._in_order(partial(self._negotiate, array, op), blocking=blocking)
         return self._sum_on_host(array, op, Channel.COLLECTIVE)
@@ -91,6 +93,7 @@ class Sums:
             except Exception as error:
                 request.future.set_exception(error)
 
+        # A single background thread keeps the order. It is skipped if it is idle and the caller waits anyway.
         if blocking and (self._last is None or self._last.done()):
             run()
         else:
@@ -99,7 +102,11 @@ class Sums:
         return request
 
     def _compare(self, buf: Buffer, op: ReduceOp, layout: int = 0) -> set[int]:
-        """Check that all ranks make the same call, and return the set of their layouts."""
+        """Check that all ranks make the same call, and return the set of their layouts.
+
+        A layout is a digest of how a buffer is split across GPUs, or 0 for host memory.
+        """
+        # Each rank's row is (elements, digest of the dtype and operation, layout).
         table = self._group.allgather(_WHAT, *_signature(buf, op), layout, channel=Channel.SUM)
         _require_same_call(buf, op, table)
         return {row[2] for row in table}
@@ -124,6 +131,7 @@ class Sums:
         return self._stage(posted, part, op, SHARED_GPU) if work is None else [work]
 
     def _stage(self, posted: PostedTensor, tensor: Tensor, op: ReduceOp, reason: str) -> list[Any]:
+        """Reduce a GPU tensor through a host copy. The list of NCCL works that is returned is empty."""
         assert self._nccl is not None
         self._nccl.notice_staging(reason)
         posted.wait_until_ready()
