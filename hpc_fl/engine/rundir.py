@@ -249,7 +249,7 @@ def new_folder(config: Config) -> RunDir:
             candidate.mkdir(parents=True)
         except FileExistsError:
             candidate = stem.with_name(f"{stem.name}-{number}")
-            number = number + 1
+            number += 1
         except OSError as error:
             raise _unwritable(candidate, error) from error
         else:
@@ -313,8 +313,9 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     config = as_begun(folder, config)
     stored = folder.kept_config().model_dump(mode="json")
     requested = config.model_dump(mode="json")
+    # Earlier releases stored a default where a setting is now left empty. That is no change by the user.
     for path, legacy_value in LEGACY_NULL_VALUES.items():
-        was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
+        was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))  # The key's sections.
         if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
             new[path[-1]] = legacy_value
 
@@ -335,12 +336,13 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
     keep_earlier_defaults(requested["exchange"], stored["exchange"])
 
-    if config.data.local:  # files may be renamed
+    # The names of a site's files may change, and parties that the data define keep their stored number.
+    if config.data.local:
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
     fingerprint = folder.facts().get(DATA)
     has_named_parties = isinstance(fingerprint, dict) and NAMED_PARTIES in fingerprint
     if config.data.local or has_named_parties or counts_parties(config):
-        requested["parties"] = stored["parties"]  # from the data
+        requested["parties"] = stored["parties"]
     requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
 
     # Whatever decides the result must equal its stored value.
@@ -348,7 +350,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
     for key, values in fixed.items():
-        if values[0] != values[1]:
+        if values[0] != values[1]:  # The stored value, and the requested one.
             where, was, new = _first_difference(key, *values)
             raise ConfigError(
                 f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
@@ -384,6 +386,7 @@ def _chosen_exchange(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
 
 def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
     """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
+    # Sections with different names are different components, and are reported whole.
     if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
         key = next(key for key in was | new if was.get(key) != new.get(key))
         return _first_difference(f"{path}.{key}", was.get(key), new.get(key))

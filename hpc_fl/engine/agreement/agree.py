@@ -29,14 +29,17 @@ def agree(application: Application, rules: object = None) -> Agreement:
     if rules is not None or config.data.local:
         return run_hooks().agree_as_site(application, rules, None)
 
+    # ``propose`` returns the folder and the proposal.
     message = application.propose()[1].encode() if transport.rank == 0 else None
     proposal = share_proposal(transport, message, limited=False)
-    if isinstance(data := proposal.offered.get("data"), dict) and data.get("local"):
+    data = proposal.offered.get("data")
+    if isinstance(data, dict) and data.get("local"):
         return run_hooks().agree_as_site(application, None, proposal)
     return _accept(application, proposal)
 
 
 def _accept(application: Application, proposal: Proposal) -> Agreement:
+    """Combine the proposal with this rank's settings, and raise on all ranks if any refuses (collective)."""
     config = application.config
     try:
         result = with_rank_zero(make_config(proposal.offered), proposal.requested, config)

@@ -66,6 +66,7 @@ def _comparisons(own: RunSchema, run: RunSchema) -> Iterator[tuple[str, Any, Any
     if budget.epsilon is not None:
         within = allowed.epsilon is not None and allowed.epsilon <= budget.epsilon
         yield "privacy.epsilon", budget.epsilon, allowed.epsilon, within
+    # The default delta is a request only if the site asks for noise, or has changed the privacy section.
     if dp is not None or own.exchange.noise is not None or budget != type(budget)():
         yield "privacy.delta", budget.delta, allowed.delta, allowed.delta <= budget.delta
 

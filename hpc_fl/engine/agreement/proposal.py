@@ -82,6 +82,7 @@ class Application:
 
     def own_folder(self, proposal: Proposal, config: Config) -> Path:
         """Return the folder that this rank was given, or else one that is named like rank 0's."""
+        # Only the last part of rank 0's path is used. Normalising it from the root removes any "..".
         return Path(self.run_dir or config.runs / (Path(os.path.normpath(f"/{proposal.path}")).name or "run"))
 
 

@@ -46,7 +46,7 @@ def with_rank_zero(
     """
     tree = offered.model_dump(mode="json")
     own_tree = own.model_dump(mode="json")
-    values = leaves(tree)
+    values = leaves(tree)  # The settings by dotted key.
     chosen = leaves(own_tree)
     result = Reconciled(tree, chosen, [*weakened_requests(own, offered)])
 
@@ -54,6 +54,7 @@ def with_rank_zero(
         tree["data"] = own_tree["data"] | {"local": True, "online": offered.data.online}
         assert use_own_files is not None
         use_own_files(result, values)
+    # This rank keeps the settings that each rank chooses for itself, except in the ``common`` sections.
     common = ("data.",) if offered.data.local else ("data.", "telemetry.")
     for key, value in chosen.items():
         if scope_of(key) is Scope.OWN and not key.startswith(common):
@@ -61,6 +62,8 @@ def with_rank_zero(
     # These took effect when the ranks started.
     tree["comm"] |= {"timeout": own.comm.timeout, "threads": offered.comm.threads or own.comm.threads}
 
+    # Warn of each setting that is replaced because rank 0 was started with another value. An argument that
+    # only rank 0 has counts as None here.
     final = leaves(tree)
     everything = {key: None for key in final if ".args." in key} | chosen
     requested_otherwise = differing_keys(everything, leaves(requested))  # A resumed run resolves `auto`.
@@ -72,7 +75,9 @@ def with_rank_zero(
 
 def differing_keys(own: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     """Return the keys of ``own`` that differ in ``other``, without those of a replaced component."""
+    # All dotted prefixes of the other's keys. A value of ``own`` differs if ``other`` has a section there.
     sections = {key.rsplit(".", depth)[0] for key in other for depth in range(1, key.count(".") + 1)}
     differing = [key for key, value in own.items() if other.get(key) != value or key in sections]
+    # If a component's name differs, that key stands for all keys of its section.
     renamed = tuple(key.removesuffix("name") for key in differing if key.endswith(".name"))
     return [key for key in differing if key.endswith(".name") or not key.startswith(renamed)]

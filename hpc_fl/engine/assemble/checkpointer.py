@@ -59,6 +59,7 @@ class Checkpointer:
         )
         self._split = SplitState(context.model, context.party, fragmenter)
         self._writes_parties = _writes_parties(context, store)
+        # A model that is spread over ranks or devices is put together from its checkpoint file at the end.
         spread = context.party is not None or len(context.model.devices) > 1
         self._spread = context.stages is not None and any(allgather_json(self._world, spread))
         self._model_file: Path | None = None
@@ -107,6 +108,7 @@ class Checkpointer:
         state = self._rounds.registry.state(derived=False)
         shared = self._split.join(state.shared, remote)
         parties = self._split.join_parties(state.parties, remote)
+        # Of the ranks that share a party, only the first returns the party's state.
         is_first = self._context.party is None or self._context.party.rank == 0
         with remote.turn():
             return Snapshot(round_, shared, parties if is_first else {}, meta | self._layout).materialized()
@@ -116,8 +118,10 @@ class Checkpointer:
         return self._split.meta() | self._context.identity.meta()
 
     def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
+        """Return a checkpoint's content. Other ranks' tensors in it can be read only in ``remote.turn()``."""
         state = self._rounds.state()
         module = self._global_module(state.shared["params"])
+        # Tied tensors: each further name, and the first name of the same tensor.
         aliases = {key: name for key, name in first_names(module).items() if key != name}
         meta = meta | self._layout | {"aliases": aliases}
         shared = self._split.join(state.shared, remote)
@@ -138,8 +142,9 @@ class Checkpointer:
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
         """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
-        lost = set[str]()
+        lost = set[str]()  # ``select`` adds the names of the state that cannot follow a changed split.
         same_cuts = True
+        # An older checkpoint does not record which rank had which layers, so its tensors must tell.
         if self._context.party is not None and "owners" not in snapshot.meta:
             fits = all(map(self._split.may_fit, snapshot.parties.values()))
             same_cuts = all(allgather_json(self._world, fits))
@@ -150,6 +155,7 @@ class Checkpointer:
         if self._context.party is None and snapshot.meta.get("party_ranks", 1) == 1:
             return
 
+        # The model is split now, or was when it was saved. Report what any rank could not take over.
         early = EARLY in shared and len(shared[EARLY]) > 0
         lost.discard("drift.watch")  # It affects no weight, and takes a new baseline.
         reports = allgather_json(self._world, (sorted(lost), early))
@@ -169,6 +175,7 @@ class Checkpointer:
             self._host_tensors = host_tensors(
                 module, context.model.share, self._model_file, self._world, context.party, self._frozen_file
             )
+            # Other ranks' layers are on the meta device here.
             absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
             replace_tensors(module, {name: self._host_tensors[name] for name in absent})
 
@@ -182,7 +189,7 @@ class Checkpointer:
 
     @property
     def _frozen_file(self) -> Path | None:
-        """The shared file beside the checkpoint of a split model."""
+        """The file of frozen weights, which is in the folder above the checkpoint of a split model."""
         file = self._model_file
         name = self._frozen.file
         return None if file is None or name is None else file.parent.parent / name

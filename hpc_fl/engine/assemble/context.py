@@ -248,12 +248,15 @@ def make_context(
         return with_float64_inputs(round_data) if float64 else round_data
 
     float64 = False  # `read` sees the change below, so data that are reloaded get the model's precision.
+
+    # 1. Open the data, and divide them among the parties.
     device = main_device(asked, world.local_rank)
     opened = read(0)
     if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
     parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
     try:
+        # 2. Build the module.
         built = module_for_parties(asked, model, parties, world, kept, before)
         on_built(built)
 
@@ -269,8 +272,9 @@ def make_context(
             blurred = parties.blurred or find_blurred([parties.dataset.train])
             rounded = blurred.warnings(opened.name, float64=float64)
             parties = replace(parties, notes=(*parties.notes, *rounded))
-        del opened
+        del opened  # The parties hold what they need, so the rest of the data can be freed.
 
+        # 3. Put the model on its devices, and build the local training.
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
             placed = place_model(asked, built, parties, world, transport, party, before, callbacks)
@@ -351,13 +355,16 @@ def _with_training(
     record = PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
     schedule = make_schedule(placed.config, transport, parties.placement, parties.node_names)
+    # Record each reason for which no epsilon holds in this run.
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)
 
+    # The rule that draws each round's parties.
     secret = make_secret_cohort(placed.config, world)
     drawn = secret or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
 
+    # The local training.
     buffers = make_local_buffers(placed.config, flat)
     ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
@@ -379,6 +386,7 @@ def _with_training(
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
+        """Renew the privacy forecast, and return the cohort rule for the parties' new ``sizes``."""
         executors.forecast(work)
         return secret or make_cohort(config, sizes)
 
@@ -433,6 +441,7 @@ def _plan_training(
     stages = placed.stages
 
     work = make_work(config, built.trial, parties, transport, given.schedule)
+    # A resumed run keeps the behaviour of the release that began it.
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
     if not placed.before.fixed_groups:

@@ -39,6 +39,7 @@ class AuditLogging(Callback):
     _noisy: bool = field(default=False, init=False)
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
+        # With noise for each sample (DP-SGD), the group of a call is its party.
         noised = {group for group, event in self.record.calls() if event.unit == "sample"}
         sent = {party for party in result.counted if party in self.hosted}
         self._noisy = bool(noised & sent if sent else noised)

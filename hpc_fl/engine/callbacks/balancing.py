@@ -67,6 +67,7 @@ class LoadBalancing(Callback):
             load[rank] += self._sizes[party]
             hosted[rank].append(party)
 
+        # A round takes as long as its slowest rank. Compare that time with the present placement's.
         current = np.array([self._sizes[list(ids)].sum() for ids in self._placement[: len(speeds)]])
         if (load / speeds).max() > _WORTHWHILE * (current / speeds).max():
             return None
@@ -74,7 +75,7 @@ class LoadBalancing(Callback):
 
     def _speeds(self) -> NDArray[np.float64] | None:
         """Return the samples per second of each rank that may host parties, or None if none has trained."""
-        reports = np.zeros((self._transport.size, 2))
+        reports = np.zeros((self._transport.size, 2))  # Each rank's samples and seconds.
         local_report = np.array([self._samples_trained, self._training_seconds()])
         declare(self._transport, ARRIVALS).allgather(local_report, reports.reshape(-1))
         reports = reports[: self._transport.size - self._servers]

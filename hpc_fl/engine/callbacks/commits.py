@@ -1,4 +1,7 @@
-"""Commits each round of an elastic run, and records who took part and what a recovery has cost."""
+"""Commits each round of an elastic run, and records who took part and what a recovery has cost.
+
+A commit is the state after a round, which the workers keep in memory and replicate among themselves.
+"""
 
 from __future__ import annotations
 
@@ -72,9 +75,11 @@ class RoundCommits(Callback):
             raise NewcomersWaitError
 
     def _commit(self, checkpoint: PendingCheckpoint) -> Verdict:
+        """Commit the present state, and return the group's decision on saving, stopping and newcomers."""
         snapshot, bytes_sent = checkpoint.prepare_commit()
-        if self._recorded:
+        if self._recorded:  # The recovery is in a record, which this commit makes permanent.
             self.recovery = None
+        # None means that no checkpoint is due. Otherwise the value says whether it is the best one so far.
         snapshot.meta[UNSAVED] = checkpoint.best if checkpoint.due else None
         snapshot.meta[SENT] = bytes_sent
         snapshot.meta[UNREPORTED] = self.recovery

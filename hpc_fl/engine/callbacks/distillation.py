@@ -63,6 +63,7 @@ class Distillation(Callback):
     sizes: NDArray[np.int64]
     store: PartyStore
     shared: Tensor | None
+    # The weight and the flat model of each hosted party, and the global model from which they started.
     _teachers: dict[int, tuple[float, Tensor]] = field(default_factory=dict, init=False)
     _start: Tensor | None = field(default=None, init=False)
 
@@ -118,6 +119,7 @@ class Distillation(Callback):
         if self.shared is None:
             return samples_of_parties(self.store, self.sizes)
         rows = np.arange(len(self.shared))
+        # Every rank has all shared samples, and the ranks take them in turn.
         return Samples(self.shared, np.where(rows % self.transport.size == self.transport.rank, rows, -1))
 
     @torch.no_grad()
@@ -125,6 +127,7 @@ class Distillation(Callback):
         """Return the median of the teachers' outputs. The ``averaged`` model fills up to three teachers."""
         outputs = [self._comparable_outputs(x, model) for _, model in self._models(parties)]
         averaged_outputs = self._comparable_outputs(x, averaged)
+        # With shared samples the ranks pool their rows, so only one rank may add the filling.
         if self.shared is None or self.transport.rank == 0:
             outputs += [averaged_outputs] * (FEWEST_FOR_MEDIAN - len(parties))
         rows = torch.stack(outputs) if outputs else averaged_outputs.new_empty(0, *averaged_outputs.shape)
@@ -157,6 +160,7 @@ class Distillation(Callback):
             weight += share
 
         if self.shared is not None:
+            # Each rank has summed over its own teachers. One without any contributes zeros of that shape.
             if not len(total):
                 total = torch.cat([*self._measure.outputs(x)]) * 0
             total = total.cpu()
@@ -178,6 +182,7 @@ class Distillation(Callback):
         hosts = {party: rank for rank, ids in enumerate(self.placement) for party in ids}
         for party in parties:
             share, model = teachers.pop(party, (0.0, torch.zeros(self.model.n, dtype=torch.float32)))
+            # The message is the model followed by its weight. A weight of 0 means that there is no teacher.
             message = torch.cat([model.cpu(), torch.tensor([share], dtype=torch.float32)])
             self.transport.broadcast(message, hosts[party])
             self.ledger.add("broadcast", message.nbytes if self.transport.rank == hosts[party] else 0)

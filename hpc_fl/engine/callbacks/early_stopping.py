@@ -66,6 +66,7 @@ class EarlyStopping(Callback):
         finite = {
             monitor: value for monitor, value in values.items() if value is not None and isfinite(value)
         }
+        # Times ``sign``, higher is always better. Any finite score improves on a missing best one.
         better = {
             monitor.key: value
             for monitor, value in finite.items()
@@ -105,5 +106,6 @@ class EarlyStopping(Callback):
         self.best = state["best"]
         self.idle = state["idle"]
         is_chosen = self.monitor is not None or self.own_models
-        if is_chosen and self._watched.key not in (*self.best, state.get("key")):  # It was not watched.
+        # A resumed run that watches another score than before gets its full patience.
+        if is_chosen and self._watched.key not in (*self.best, state.get("key")):
             self.idle = 0

@@ -29,8 +29,9 @@ class FunctionMetrics(Callback):
     sizes: Int64Array
     transport: Transport | None
     _entries: dict[str, Any] = field(default_factory=dict)
+    # Gossip may train several rounds before it reports them. Their metrics wait here by round and party.
     _unreported: dict[int, dict[int, dict[str, float]]] = field(default_factory=dict)
-    _running: int | None = None
+    _running: int | None = None  # The round that has begun and has not been reported.
 
     def before_round(self, round_: int) -> None:
         if self._running is not None:  # That round is reported late.
@@ -62,6 +63,7 @@ class FunctionMetrics(Callback):
 
 
 def _sums(terms: Iterable[Mapping[str, Sequence[float]]]) -> dict[str, tuple[float, float]]:
+    """Add up the terms' pairs of (value times samples, samples) for each metric's name."""
     total: dict[str, tuple[float, float]] = defaultdict(lambda: (0.0, 0.0))
     for term in terms:
         for name, (sum_, size) in term.items():

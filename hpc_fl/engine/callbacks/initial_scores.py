@@ -30,6 +30,7 @@ class InitialScores(Callback):
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         if _KEY in meta:
+            # ``Scores`` requires these two fields, so they default to None if the stored record lacks them.
             self.scores = Scores(**{"accuracy": None, "party_accuracy": None} | meta[_KEY])
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:

@@ -36,7 +36,8 @@ class PartyNames(Callback):
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         stored = meta.get("names", [])
-        if stored != list(self.names[: len(stored)] if self.may_join else self.names):
+        names_to_match = self.names[: len(stored)] if self.may_join else self.names
+        if stored != list(names_to_match):
             raise CheckpointError(
                 f"the run was begun by {', '.join(stored) or 'parties without names'}, and now there are "
                 f"{', '.join(self.names) or 'none with names'}. Resume with the same parties, or start a "

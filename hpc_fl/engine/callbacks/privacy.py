@@ -7,6 +7,10 @@
     after it          add the calls of all ranks to the account, and compute epsilon
 
 A reservation is charged only if its round crashes, because nobody knows how far that round got.
+
+``Calls`` is a Counter of the noise mechanism's calls by (group, event). The group says whose data a call
+exposes: a party id, a name, or None for everybody. The event describes the noise. Between Counters, ``-``
+drops the counts that are not positive, ``&`` is the minimum and ``|`` the maximum.
 """
 
 from __future__ import annotations
@@ -59,8 +63,8 @@ class PrivacyCallback(Callback):
 
     def __post_init__(self) -> None:
         self.account = Account()
-        self._forecast: Calls = Counter()
-        self._reservation: Calls = Counter()
+        self._forecast: Calls = Counter()  # The calls that all ranks expect in the next round.
+        self._reservation: Calls = Counter()  # The calls that are reserved on disk.
         self._used: Calls = Counter()  # The calls of all ranks since the reservation was made.
         self._stop: tuple[str | None] | None = None  # The cached result of stop_reason().
         self._session: Calls = Counter()  # The calls of all ranks in this session.
@@ -68,11 +72,11 @@ class PrivacyCallback(Callback):
         self._updates: Counter[Group] = Counter()  # The updates that have counted in this session.
         self._calls_before_round = 0
         # The following concern this rank alone.
-        self._shared: Calls = Counter()
-        self._shared_forecast: Calls = Counter()
-        self._allowed: Calls = Counter()
-        self._drawn: Calls = Counter()
-        self._unreserved: Calls = Counter()
+        self._shared: Calls = Counter()  # The calls that the other ranks know of.
+        self._shared_forecast: Calls = Counter()  # The forecast that the other ranks know of.
+        self._allowed: Calls = Counter()  # The reservation, with the keys of ``_comparable``.
+        self._drawn: Calls = Counter()  # The calls that have been drawn from ``_allowed``.
+        self._unreserved: Calls = Counter()  # The calls that were admitted beyond the reservation.
         self._collect()
 
     @property
@@ -84,6 +88,7 @@ class PrivacyCallback(Callback):
     def _reserved(self) -> Calls:
         """The part of the reservation that no collected call has used."""
         used = _comparable(self._used)
+        # A key is (group, event). The unary plus drops the counts that are not positive.
         return +Counter(
             {key: n - used[key[0], _without_participants(key[1])] for key, n in self._reservation.items()}
         )
@@ -99,6 +104,7 @@ class PrivacyCallback(Callback):
                 this session would take the bound from a run that has kept a budget so far.
         """
         if earlier is not None:
+            # Continue the earlier account, and add to it what this session's set-up has recorded.
             self._require_same_bound(earlier)
             earlier.calls += self.account.calls
             earlier.no_bound(self.account.unbounded)
@@ -115,7 +121,7 @@ class PrivacyCallback(Callback):
             self.warn(f"no epsilon is reported for this run, because {self._why}.{unenforced}")
             self.budget = None
         self._store(Counter())
-        self.record.guard = self
+        self.record.guard = self  # From now on, the record asks ``admit`` before each call.
 
     def _require_same_bound(self, earlier: Account) -> None:
         # Version 0 was never stored: it stands for a release without an account, whose runs always resume.
@@ -160,7 +166,7 @@ class PrivacyCallback(Callback):
             raise PrivacyError(f"round {round_ + 1} could exceed the budget privacy.epsilon={self.budget:g}")
         self.account.releases += 1
         self._store(self._next_reservation())
-        self._rounds = self._rounds + 1
+        self._rounds += 1
         self._stop = None
         self._calls_before_round = self._session.total()
 
@@ -192,6 +198,7 @@ class PrivacyCallback(Callback):
     def stop_reason(self) -> str | None:
         if self.budget is None:
             return None
+        # The result is cached in a tuple, because None is a valid result.
         if self._stop is None:
             self._stop = (None,)
             if self._epsilon_with(self._next_reservation()) > self.budget:
@@ -234,6 +241,7 @@ class PrivacyCallback(Callback):
         self.store.write_unreserved(self.account, self._by_unit(self._unreserved))
 
     def _allowance(self, key: tuple[Group, Event]) -> int:
+        """Return how many more calls of this kind the reservation covers on this rank."""
         return max(0, self._allowed[key] - self._drawn[key])
 
     def _unshared(self) -> Calls:
@@ -280,6 +288,7 @@ class PrivacyCallback(Callback):
         calls = self.record.calls()
         forecast = self.record.next_round()
         changed = forecast is not self._shared_forecast
+        # Each rank sends only what has changed: its new calls, and the rise and the fall of its forecast.
         report = {
             "calls": encode_calls(calls - self._shared),
             "more": encode_calls(forecast - self._shared_forecast) if changed else [],
@@ -314,6 +323,7 @@ class PrivacyCallback(Callback):
 
     def _carry_state(self, names: Sequence[str]) -> None:
         self._stop = None
+        # The account answers whether it has charged earlier rounds again.
         if self.account.carry_state(names):
             self.warn(
                 f"parties carry state between rounds ({', '.join(self.account.party_state)}), so sampling "
@@ -322,12 +332,14 @@ class PrivacyCallback(Callback):
             )
 
     def _update(self) -> None:
+        """Collect all ranks' new calls, and react if the guarantee is lost with them (collective)."""
         had_bound = not self.account.unbounded
         self._collect()
         if had_bound and self.account.unbounded:
             self._lose_bound()
 
     def _lose_bound(self) -> None:
+        """Store that no guarantee holds any more. Raise if the run has a budget, and warn otherwise."""
         self._store(self._reserved)
         if self.budget is not None:
             raise self._budget_error()
@@ -346,6 +358,8 @@ class PrivacyCallback(Callback):
             if counted and self._session.total() == self._calls_before_round:
                 self.account.no_bound([f"round {round_ + 1} added no noise"])
             return
+
+        # Each party must have at least as many calls in this session as updates that have counted.
         self._updates.update(counted)
         calls: Counter[Group] = Counter()
         for (group, _), count in self._session.items():

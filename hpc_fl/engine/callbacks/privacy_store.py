@@ -105,6 +105,7 @@ class AccountStore:
         if self.worker is None:
             replace_durably(path, data)
             return
+        # The worker's own file is the durable copy. privacy.json is then replaced atomically.
         worker_path = path.with_stem(f"privacy.{self.worker}")
         replace_durably(worker_path, data)
         draft = worker_path.with_suffix(".draft")
@@ -128,6 +129,7 @@ class AccountStore:
         files = [folder["copy"] for folder in folders if folder["copy"]]
         copies = [*files, *([checkpoint] if checkpoint else [])]
 
+        # Find out how many rounds have begun, from the checkpoint, the counts and the logs.
         counted = [folder["releases"] for folder in folders if folder["releases"] is not None]
         begun = max(checkpoint_round, *counted, *(folder["recorded"] for folder in folders))
         if begun and not files and max(counted, default=-1) < begun:
@@ -135,6 +137,7 @@ class AccountStore:
         if not copies:
             return Stored(None, begun, intact=False)
 
+        # Take the newest copy. Charge its reservation, and the calls that no reservation covered.
         newest = max(copies, key=_age)
         account = Account.from_json(newest["account"])
         account.calls += decode_calls(newest["reserved"])
@@ -150,6 +153,11 @@ class AccountStore:
         return Stored(account, max(0, begun - account.releases), intact=bool(files))
 
     def _read_folder(self) -> dict[str, Any] | None:
+        """Return what this rank's folder knows, or None if another rank reads that folder.
+
+        The keys are ``copy`` (the newest intact account), ``unreserved`` (the files of such calls),
+        ``releases`` (the count in releases.txt) and ``recorded`` (the highest count in the logs).
+        """
         if not self.keeper:
             return None
         folder = self.folder

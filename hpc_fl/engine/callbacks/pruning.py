@@ -46,6 +46,7 @@ class _MaskHook(StepHook):
         params.mul_(self._kept(received))
 
     def _kept(self, received: Tensor) -> Tensor:
+        """Return the mask to apply. A stale start also keeps the weights that are not zero in it."""
         return (received != 0) | (self.mask > 0) if self.stale_starts else self.mask
 
 
@@ -116,10 +117,11 @@ class Pruning(Callback):
         joined = concatenate(scores)
         lengths = [len(score) for score in scores]
         wanted = max(1, round(fraction * len(joined)))
-        if int((joined >= 0).sum()) <= wanted:
+        if int((joined >= 0).sum()) <= wanted:  # No more than that many are left.
             return
         chosen = _mask_of_largest(joined, wanted)
         for segment, part in zip(segments, torch.split(chosen, lengths), strict=True):
+            # A mask of rows gets the shape (rows, 1, ...), which broadcasts over each row.
             shape = (-1, *[1] * (len(segment.shape) - 1)) if self.structured else segment.shape
             segment.of(self.mask).mul_(part.view(shape))
 

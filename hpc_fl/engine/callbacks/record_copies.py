@@ -29,7 +29,8 @@ class RecordCopies(Callback):
         self._transport = declare(transport, RECORDS)
         self._path = path
         self._ledger = ledger
-        self._copied = self._unreported = 0
+        self._copied = 0  # The bytes of the file that every folder has.
+        self._unreported = 0  # The bytes that ``open`` has sent and the ledger has yet to count.
 
     def open(self, after_round: int | None, *, recovering: bool) -> None:
         """Give every folder the longest of the copies, before rank 0 opens its own.
@@ -42,13 +43,15 @@ class RecordCopies(Callback):
         if path is not None:
             JsonlSink(path, after_round, recovering=recovering).close()
             fingerprint = _fingerprint(path)
-        table = allgather_integers(transport, *fingerprint)
+        table = allgather_integers(transport, *fingerprint)  # (ranks, 3): lines, length and checksum.
         source = int(table[:, 0].argmax())
         self._copied = length = int(table[source, 1])
-        if (table[table[:, 0] >= 0] == table[source]).all():
+        has_file = table[:, 0] >= 0
+        if (table[has_file] == table[source]).all():
             return
 
         is_source = transport.rank == source
+        # The other ranks pass one empty placeholder for each chunk that they will receive.
         outgoing = (
             chunks_of(path, length) if is_source and path else (b"" for _ in range(0, length, CHUNK_BYTES))
         )

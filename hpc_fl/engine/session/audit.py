@@ -1,4 +1,7 @@
-"""Puts the gate before a site's transport, and directs its audit log into the site's run folder."""
+"""Puts the gate before a site's transport, and directs its audit log into the site's run folder.
+
+Under ``data.local``, the gate admits and counts every message that leaves the site. The audit log lists them.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +66,7 @@ def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) 
         gate.open_log = cache(partial(_audit, RunDir(folder), transport)) if _keeps_log(config) else None
         gate.folder = folder
         if gate.worker is None or gate.worker.generation == 1:  # A later rank 0 does not name its folder.
+            # The site's folder is private unless it is the one that rank 0 has announced.
             gate.private_folder = None if first.exists() and folder.resolve() == first.resolve() else folder
 
 

@@ -1,4 +1,10 @@
-"""Elastic training: one session for each generation of workers, each continuing from the last commit."""
+"""Elastic training: one session for each generation of workers, each continuing from the last commit.
+
+A generation is the group of workers between two changes of membership. A commit is the state after a round,
+which the workers keep in memory and replicate among themselves. A worker that must stop writes its commits
+to a rescue file. A ticket holds the address and the secret of the run's coordinator. Its ``slot`` is the
+number that the launcher gave a worker, and None for a worker that joins later.
+"""
 
 from __future__ import annotations
 
@@ -77,14 +83,17 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
         )
     runtime.keep_freed_memory()
     facts = configuration_facts(config, {"model": request.model, "data": request.dataset is not None})
-    # The first session meets a founder's error too, and reports it once for all ranks.
+    # The first session meets the error of a launched worker again, and reports it once for all ranks. A
+    # worker that joins later raises its error here.
     with ExitStack() if ticket.slot is None else suppress(Exception):
         worker.opened = open_lasting_data(config, request.dataset)
         facts |= model_facts(config, worker.opened, request.model, joins=ticket.slot is None)
     import_for_rank_zero(config)
     # Other sites get copies of the ticket, so it must not hold this site's paths.
     worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
-    saved = newest_checkpoint(config, request.run_dir) if request.resume and not config.data.local else 0
+    saved = 0  # The round of this host's newest checkpoint.
+    if request.resume and not config.data.local:
+        saved = newest_checkpoint(config, request.run_dir)
     membership = StoreMembership(
         ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout, saved=saved
     )
@@ -141,7 +150,7 @@ class _Worker:
                     exit_code=lambda result: EXIT_RESUME if result.outcome.stopped else EXIT_OK,
                 )
         except RunEndedError as ended:
-            if not ended.finished or ended.code:
+            if not ended.finished or ended.code:  # Only a successful end leaves nothing to save.
                 self._rescue(str(ended))
             raise SystemExit(ended.code) from ended
         except (SystemExit, HpcFlError):
@@ -151,6 +160,7 @@ class _Worker:
             if self._gate is not None:
                 with suppress(OSError, HpcFlError):  # The disk may be full, and the run has its own outcome.
                     self._gate.flush("end")
+        # The run has ended, so nobody may join it any more.
         if self.ticket is not None and self._folder is not None:
             (self._folder / TICKET_FILE).unlink(missing_ok=True)
         if self._job is not None and self._folder is not None:  # A site may have been rank 0 before.
@@ -162,6 +172,7 @@ class _Worker:
         return behind_gate(transport, self._request.config, self._folder, resume=resumes, gate=self._gate)
 
     def _identity(self, attempt: Attempt) -> SiteWorker:
+        """Return the name and the generation under which the gate knows this worker."""
         ticket = self.ticket
         generation = attempt.generation
         is_remote = ticket is not None and bool(ticket.slot) and not is_loopback(ticket.address)
@@ -169,6 +180,7 @@ class _Worker:
         return SiteWorker(name, generation.number, is_forwarded=is_remote)
 
     def _attempt(self, attempt: Attempt) -> Result:
+        """Train in one generation of workers, until the run ends or the group changes."""
         request = self._request
         transport = attempt.transport
         has_folder = repeated = False
@@ -199,6 +211,7 @@ class _Worker:
             prepare_ranks(request.config, transport)
             if attempt.generation.number > 1:  # An earlier generation may have written to the folder.
                 status = self._folder is not None, attempt.failures.tried
+                # A newcomer knows neither fact, so each holds if it does on any rank.
                 table = allgather_integers(declare(transport, COMMITS), *status)
                 has_folder, repeated = (bool(column.any()) for column in table.T)
             return run_sessions(make, self._signals)

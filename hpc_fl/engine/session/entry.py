@@ -118,6 +118,7 @@ def train(
     )
     watched = signals or StopSignals()
     with RUNS.run():
+        # An elastic worker with a ticket gets its ranks from the coordinator.
         if ticket is not None and transport is None and comm is None:
             if not config.elastic.enabled:
                 raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")

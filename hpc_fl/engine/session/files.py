@@ -27,6 +27,7 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
 
     ``given`` names the objects that came from Python rather than from the configuration.
     """
+    # Such data may change during a run, so no fingerprint of them is stored.
     changing = context.config.data.local or context.config.data.online
     facts = {
         "transport": context.world.name,
@@ -37,7 +38,10 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
         FROZEN_NORMS: len(held_norms(context.model.module)),
         ASKS_OWN_CODEC: True,
     }
-    folder.create(context.config, facts | ({OWN_FOLDERS: True} if context.config.data.local else {}))
+    if context.config.data.local:
+        facts[OWN_FOLDERS] = True
+    folder.create(context.config, facts)
+
     if context.parties.recipe is not None and not folder.recipe.exists():
         folder.recipe.write_text(context.parties.recipe.dumps())
     if context.schedule is not None and context.world.rank == 0:

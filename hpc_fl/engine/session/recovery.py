@@ -1,4 +1,8 @@
-"""Finds state that is newer than a run's checkpoints: in the workers' memory, or in rescue files."""
+"""Finds state that is newer than a run's checkpoints: in the workers' memory, or in rescue files.
+
+An elastic run commits the state of each round to its workers' memory. A worker that must stop writes its
+commits to a rescue file. A generation is the group of workers between two changes of membership.
+"""
 
 from __future__ import annotations
 
@@ -88,11 +92,13 @@ class Recovery:
         self._replicas = replicas = Replicas(private=private) if elastic is None else elastic.attempt.replicas
         if replicas.private != private:
             raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
+        # Whether this process holds a completed commit that it took part in. ``order[0]`` is the commit's
+        # generation, which is 0 for one that was read from disk.
         self._in_memory = any(commit.order[0] and commit.contents is not None for commit in replicas.held)
 
         if folders and private:  # A site reads no other site's state.
             folders = folders[-1:]
-        if not replicas.held:
+        if not replicas.held:  # A new process adopts the rescue files that are newer than the checkpoints.
             for folder in dict.fromkeys(folders or ()):
                 newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
                 for commit in read_rescues(folder, newest, note):
@@ -115,13 +121,15 @@ class Recovery:
         held = self._replicas.held
         store = CheckpointStore(RunDir(folder).checkpoints, warn=self._note)
         status = self._in_memory, bool(held), max(store.rounds(), default=0)
+        # Three arrays by rank. The rank with the newest checkpoint offers it as one more commit, if there are
+        # rescue files or the sites' checkpoints differ, and no rank has a commit in memory.
         in_memory, rescued, newest = allgather_integers(transport, *status).T
         is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
         if is_needed and not in_memory.any() and transport.rank == newest.argmax():
             snapshot = store.read(solo(), ())
             if snapshot is not None and snapshot.format in COMMIT_FORMATS:
                 meta = snapshot.meta | {UNSAVED: False}
-                order = (0, 0, snapshot.round)
+                order = (0, 0, snapshot.round)  # The generation, the session and the round.
                 commit_id = f"checkpoint-{snapshot.round}"
                 held.append(Commit(commit_id, order, (), meta, snapshot.tensors, contents=[]))
         held.sort(key=lambda commit: commit.order)
@@ -156,6 +164,7 @@ class Recovery:
             stored.held = read_checkpoint(store.root, round_, self._note) if round_ in local_rounds else []
             ids_by_rank = allgather_json(transport, [commit.id for commit in stored.held])
             ids = {id_ for of_rank in ids_by_rank for id_ in of_rank}
+            # The folders must hold parts of one and the same commit, and enough of them to restore it.
             if len(ids) == 1 and (found := stored.locate(transport)).choice is not None:
                 self._replicas.held = stored.held
                 self.found = replace(found, newest=max(self.found.newest or 0, round_))
@@ -200,6 +209,7 @@ class Recovery:
                 "and unsent changes that had no replica (elastic.residuals)"
             )
 
+        # If the group broke again before an earlier recovery was recorded, the entry covers both.
         earlier = self.found.meta.get(UNREPORTED) or {}
         from_disk = (
             choice is None or self._from_folders or not self.repeated or earlier.get("source") == "disk"
@@ -211,6 +221,7 @@ class Recovery:
         }
 
     def _note_change(self, before: Sequence[str], now: Sequence[str], rounds_done: int) -> None:
+        """Tell the user which workers have left and which have joined."""
         changes = {
             "without": [worker for worker in before if worker not in now],
             "with": [worker for worker in now if worker not in before],
@@ -247,7 +258,7 @@ def _interrupt_on_break(attempt: Attempt, module: nn.Module, check: Callable[[],
 
     def add_hook() -> None:
         with lock:
-            if add_hook in listeners:
+            if add_hook in listeners:  # Otherwise ``remove`` has run, and nobody would remove the hook.
                 hooks.append(module.register_forward_pre_hook(lambda *_: check()))
 
     def remove() -> None:

@@ -121,7 +121,7 @@ class Session:
         # 1. Agree with the other ranks on the configuration and the folder.
         with logged_on_error(transport):
             self._agreement = agreement = agree(application, rules)
-        first = agreement.first
+        first = agreement.first  # The run folder of rank 0.
         local_path = agreement.own_folder
         agreed = agreement.config
         transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
@@ -129,6 +129,7 @@ class Session:
         self._trace = Trace(transport.rank) if agreed.trace else None
         self._originals = OriginalParameters()
         self._recorder = Recorder()
+        # Whether this is the worker's first session, and not one after a change of an elastic group.
         self._is_first = elastic is None or elastic.resolved is None
         self._running = False
         self._closed = False
@@ -143,6 +144,7 @@ class Session:
             if resume:
                 meta = self._recovery.found.meta
                 self._before = read_resume_info(first, RunDir(local_path), transport, agreed, meta)
+            # Reuse the worker's open data set, unless this run reads its data as an earlier release did.
             if elastic is not None and elastic.opened is not None and not self._before.reads_as_earlier:
                 dataset = elastic.opened
 
@@ -171,7 +173,7 @@ class Session:
 
             # 4. Build the round loop, ``self.federation``.
             self._build(metrics, given, elastic, resume=resume)
-            on_failure.pop_all()
+            on_failure.pop_all()  # The set-up has succeeded, so the parties stay open.
 
     def run(self, signals: StopSignals | None = None) -> Result:
         """Train by :meth:`Federation.run`, and write the model and the report. Every rank must call this.
@@ -207,6 +209,7 @@ class Session:
             finally:
                 self.federation.rounds.halt()
             if outcome.placement is not None:
+                # Load balancing has ended this session. ``run_sessions`` continues with another one.
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
@@ -239,6 +242,7 @@ class Session:
         self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
 
     def _load_frozen(self, rank: int, built: BuiltModule) -> None:
+        """Load the stored frozen weights on rank 0 of a resumed run, if ``checkpoint.load_frozen`` is set."""
         config = self._agreement.config
         root = self._agreement.first.checkpoints
         if config.checkpoint.load_frozen and self._before.resumed and rank == 0:
@@ -357,6 +361,7 @@ class Session:
         self.federation.restore(snapshot, self._warn)
         if not self.context.config.data.online:
             self._notes += size_change_warnings(self.parties, snapshot.meta.get("samples", []))
+        # A commit knows the bytes that were sent so far. Otherwise rank 0 adds up the earlier records.
         if SENT in snapshot.meta:
             self.federation.records.sent = snapshot.meta[SENT]
         elif self.context.world.rank == 0:
@@ -430,7 +435,7 @@ class Session:
 
         model = self.context.model
         facts = describe_run(self.context)
-        if self.federation.barrier != "":
+        if self.federation.barrier != "":  # It is empty unless this is gossip among several ranks.
             facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         self._recorder.emit(
@@ -447,8 +452,10 @@ class Session:
             )
         )
 
-        if not done and (initial := self.federation.callbacks.find(InitialScores)) and initial.scores:
-            self._notes.append(f"before the first round: {initial.describe()}")
+        if not done:
+            initial = self.federation.callbacks.find(InitialScores)
+            if initial and initial.scores:
+                self._notes.append(f"before the first round: {initial.describe()}")
         for note in self._notes:
             self._recorder.emit(Notice(note))
         recipe = self.parties.recipe

@@ -44,12 +44,15 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
             there, and decides itself what follows.
     """
     outcome = result.outcome
+    # These stops count as a signal, even if this process has not received one itself.
     unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and outcome.stopped == OTHER_RANK)
     signal = signals.received or (outcome.stopped if unseen else None)
     if result.rank == 0:
         note_phase("stopped" if signal and outcome.stopped else "returned")
     if signal is None or result.run_dir is None:
         return
+
+    # At a prompt, Ctrl-C ends only this run. The user may start another one.
     if own_signals and not (signal in ("SIGINT", OTHER_RANK) and _is_interactive()):
         STOPS.append(_Stop(signal, result.run_dir.resolve()))
     if outcome.stopped is not None and outcome.rounds_done < rounds and outcome.reached is None:

@@ -61,6 +61,7 @@ def open_storage(
     """
     transport = declare(context.world, FOLDERS)
     keep = context.config.checkpoint.keep
+    # ``same_folder`` is the transport of the ranks that see this rank's folder.
     path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
     folder = RunDir(path)
 
@@ -74,6 +75,8 @@ def open_storage(
 
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
+
+    # A commit in memory or in a rescue file is newer than the checkpoints, so it is tried first.
     rejoins = allows_absent_sites(context.config)
     read = partial(read_for_rejoin, store) if rejoins else partial(checkpoints.read, lazy=True)
     if resume and checkpoints is not store:
@@ -110,6 +113,7 @@ def open_record_copies(
 
 def size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:
     """Return a warning if the parties' tables have changed size since the checkpoint."""
+    # Pairs of the present size and the earlier one, for the parties that have samples in both.
     size_pairs = [pair for pair in zip(parties.sizes.tolist(), had, strict=False) if all(pair)]
     if parties.linked is not None or all(now == before for now, before in size_pairs):
         return []

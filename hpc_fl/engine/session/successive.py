@@ -20,10 +20,10 @@ class SuccessiveRuns:
     """The state of a process that outlasts a call of ``train``."""
 
     def __init__(self) -> None:
-        self._active = 0
+        self._active = 0  # The calls of ``train`` in progress, one for each rank that is a thread.
         self._has_failed = False
         self._generators = ExitStack()
-        self._run_of: Any = WeakIdKeyDictionary()
+        self._run_of: Any = WeakIdKeyDictionary()  # The run that last trained each layer and parameter.
 
     @contextmanager
     def run(self) -> Iterator[None]:

@@ -51,6 +51,7 @@ def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str
 
 
 def _leaves(tree: Mapping[str, Any], prefix: str, skipped: frozenset[str]) -> Iterator[tuple[str, object]]:
+    """Yield each dotted key with its value. A section's value is its ``name``, or "set" if it has none."""
     for key, value in tree.items():
         if (name := f"{prefix}{key}") in skipped:
             continue

@@ -63,6 +63,8 @@ def unbounded_steps(config: Config, provenance: Provenance, pooled: Source | Non
     if config.training.dp is None:
         return tuple(steps)
     steps += provenance.within_party
+
+    # DP-SGD protects single samples, so a step must not let one sample affect others.
     by_content = provenance.split_by_content or (config.data.online and config.evaluate.holdout)
     if by_content and not _adds_or_removes_samples(config):
         steps.append(
@@ -111,6 +113,7 @@ def _adds_or_removes_samples(config: Config) -> bool:
 
 
 def _of_partition(config: Config, pooled: Source) -> Iterator[str]:
+    """Yield the reason, if there is one, why a change of one sample could move others between parties."""
     name = config.partition.name
     if name in _BY_LABELS:
         yield (

@@ -1,4 +1,8 @@
-"""Lets a rank read every party's training samples, where all ranks would read the same ones."""
+"""Lets a rank read every party's training samples, where all ranks would read the same ones.
+
+A party can then be trained on any rank. ``Parties.everyone`` is the store of all parties' samples, and
+``Parties.why_unreadable`` says why there is none.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -58,12 +62,13 @@ def with_all_named(
     if not sources:
         return replace(parties, why_unreadable=needs_consent("a party's function"))
 
-    stride = -(-len(sources) // _EXAMINED_PARTIES)
+    stride = -(-len(sources) // _EXAMINED_PARTIES)  # rounded up
     examined = sources[::stride]
     reasons = allgather_json(transport, _why_stateful(config, examined, stores))
     if reason := next(filter(None, reasons), None):
         return replace(parties, why_unreadable=reason)
 
+    # Compare the ranks' fingerprints of the samples.
     labels = [(len(source), checksum(source.labels)) for source in sources]
     facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
     try:

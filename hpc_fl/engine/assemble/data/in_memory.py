@@ -85,6 +85,7 @@ def require_supported_batches(
         {"strategy: distil": strategy.is_of_family("distillation"), "student": bool(config.student)}
     )
     combining = [*distilling, *_chosen({"strategy: ensemble": strategy.is_of_family("ensemble")})]
+    # Whether the inputs are one tensor of a fixed shape, with a row for each sample.
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
     stacks = stacks and example.rows == len(example)
 
@@ -105,6 +106,7 @@ def require_supported_batches(
 
 
 def _chosen(options: Mapping[str, bool]) -> list[str]:
+    """Return the names of the options whose value is True."""
     return [option for option, chosen in options.items() if chosen]
 
 

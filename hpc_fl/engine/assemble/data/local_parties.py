@@ -1,4 +1,7 @@
-"""Builds the parties of a run in which each rank opens its own. Only metadata about them are sent."""
+"""Builds the parties of a run in which each rank opens its own. Only metadata about them are sent.
+
+``mine`` is the data of this rank. :func:`_site_metadata` shows the keys of a site's and a party's metadata.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +78,7 @@ def gather_parties(
         metadata = checks.conceal(metadata)
     sites = allgather_json(declare(transport, PARTY_METADATA), metadata)
 
+    # Every rank now has the same metadata, and so finds the same order and the same errors.
     brought = [party for site in sites for party in site["parties"]]
     parties = _in_id_order(brought, ranks_change=config.elastic.enabled)
     _check_local_parties(mine.name, parties, {f"rank {at}": site["test"] for at, site in enumerate(sites)})
@@ -88,6 +92,7 @@ def gather_parties(
     if checks is not None:
         notes += checks.compare(sites, parties, classes or 0)
 
+    # A party's id is its place in this list. Parties of a resumed run keep theirs, even if they are absent.
     names = list(dict.fromkeys((*order, *before.parties, *(party["name"] for party in parties))))
     hosted = _hosted(mine, parties, names, transport, stores, example)
     provenance = Provenance.combined(Provenance(**site["provenance"]) for site in sites if site["provenance"])
@@ -111,6 +116,7 @@ def _hosted(
 ) -> Parties:
     """Number the parties as in ``names``, and store the samples of those that this rank brought."""
     present = {party["name"]: party for party in parties}
+    # The rank of each party, or -1 for an absent one.
     ranks = np.array([present[name]["rank"] if name in present else -1 for name in names])
     placement = tuple(tuple(np.flatnonzero(ranks == rank).tolist()) for rank in range(transport.size))
 
@@ -143,6 +149,7 @@ def _hosted(
 
 
 def _classes(name: str, sites: Sequence[Metadata], before: ResumeInfo) -> int | None:
+    """Return the largest number of classes at any site, or None for data without classes."""
     classes: int = max(before.classes, *(site["classes"] for site in sites if site["parties"]))
     if before.parties and classes > before.classes > 0:
         raise DataError(
@@ -203,6 +210,7 @@ def _site_metadata(mine: data.LocalData, rank: int, *, private: bool) -> Metadat
         "parties": parties,
         "test": test if mine.test is None else {**test, **layout(mine.test)},
         "classes": mine.classes or 0,
+        # False, or the name of the site's first party if its data have caused warnings.
         "warns": warns and next(iter(mine.parties), ""),
         "compares": can_compare(),
         "provenance": asdict(mine.provenance) if mine.parties and private else None,
@@ -242,6 +250,7 @@ def _check_collated_parties(
     parties: Sequence[Metadata], sites: Sequence[Metadata], *, have_examples: bool
 ) -> None:
     """Raise DataError if the sites' data sets differ in kind or class names, or a rank has no example."""
+    # The order is reversed, so that each kind ends up with the name of its first party.
     kinds = {party["kind"]: party["name"] for party in reversed(parties)}
     if len(kinds) > 1:
         examples = " and ".join(f"party {name} has {kind}" for kind, name in reversed(kinds.items()))
@@ -250,6 +259,7 @@ def _check_collated_parties(
             "from_torch for all of those or for none."
         )
     same_class_names({f"the data of rank {rank}": site["class names"] for rank, site in enumerate(sites)})
+    # Without a shared test set, a site's "test" entry holds only the number of samples.
     idle = [rank for rank, site in enumerate(sites) if not site["parties"] and len(site["test"]) == 1]
     if idle and not have_examples and any(party["layout"]["shape of x"] == ANY for party in parties):
         raise DataError(
