@@ -41,6 +41,7 @@ if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & os.environ.keys():
     os.environ["GOMP_SPINCOUNT"] = "1000"
 
 # A batch job starts its script with SIGUSR1 ignored, but a container's runtime may have reset that.
+# By default that signal would kill the process. The variable is set only in the jobs of hpc-fl submit.
 if "HPC_FL_JOB_NOTES" in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
     with suppress(ValueError):  # Only the main thread can set handlers.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)

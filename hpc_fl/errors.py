@@ -21,6 +21,7 @@ def escape_controls(text: str) -> str:
 
     Line feeds and tabs stay.
     """
+    # ``ascii`` returns the escape sequence in quotes, which the slice removes.
     return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
 
 

@@ -24,7 +24,10 @@ def fail(error: HpcFlError) -> NoReturn:
     launch = launched()
     code = EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILURE
     text = "".join(f"hpc-fl: {line}\n" for line in escape_controls(str(error)).splitlines())
-    # Under ULFM mpirun would wait for ever where only some ranks fail.
+
+    # If hpc-fl started mpirun, the first rank that fails leaves its error in a file. That launcher prints it
+    # and ends the job, because under ULFM mpirun would wait for ever if only some ranks fail. Without such a
+    # file, rank 0 prints the error.
     if not leave_report(code, text) and not report_left():
         if launch is None or launch.rank == 0:
             typer.echo(text, err=True, nl=False)

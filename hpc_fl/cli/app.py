@@ -110,11 +110,12 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
             stored = folder.kept_config().model_dump(mode="json")
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
-            if stored["training"]["executor"] == "vmap":  # A resume keeps vmap, unless the overrides split.
+            # With auto, a resumed run keeps vmap, unless the overrides split the model.
+            if stored["training"]["executor"] == "vmap":
                 stored["training"]["executor"] = "auto"
             # The stored elastic settings apply only if the overrides ask for an elastic run again.
-            plain = apply_overrides(stored | {"elastic": {}}, overrides)
-            return apply_overrides(stored, overrides) if plain.elastic.enabled else plain
+            fresh_elastic = apply_overrides(stored | {"elastic": {}}, overrides)
+            return apply_overrides(stored, overrides) if fresh_elastic.elastic.enabled else fresh_elastic
     return load_config(path, overrides)
 
 
@@ -127,6 +128,7 @@ def for_later_jobs(runs: Mapping[str, Config], resumed: Path | None) -> dict[str
 
     warn_of_settings(*runs.values())
     if resumed:
+        # A setting keeps the meaning that it had in the release with which the run began.
         return {name: as_begun(RunDir(resumed / name), config) for name, config in runs.items()}
     return dict(runs)
 

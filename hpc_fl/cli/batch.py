@@ -86,6 +86,7 @@ def submit(
         "gpus-per-node": gpus_per_node, "time": time, "partition": partition,
     }  # fmt: skip
     with nullcontext() if dry_run else noting_rejection(RUNS):
+        # ``request`` holds the resources to ask Slurm for, and ``site`` the defaults of this cluster.
         request, site = resolve_request(
             read_cluster_defaults(), [*map(_option, option or []), *sbatch_options.items()]
         )
@@ -105,6 +106,7 @@ def submit(
             submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
         else:
             words = settings or []
+            # A single run is handled as a sweep of one task.
             if resume and run_dir is None:
                 run_dir = newest_run(words)
             if elastic:
@@ -158,11 +160,13 @@ def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:
     missing = [task.name for task in sweep.tasks if not RunDir(folder / task.name).holds_run()]
     if len(missing) == len(sweep.tasks):
         raise ConfigError(f"--resume: no run in {folder / missing[0]}; give the folder of one with --run-dir")
+    # A word without "=" would be a configuration file.
     if missing and all("=" in word for word in settings):
         raise ConfigError(f"--resume: {folder / missing[0]} has not begun; give the configuration file, too")
 
 
 def _option(text: str) -> tuple[str, str | bool]:
+    """Parse a value of ``--sbatch``: "mem=64G" is ("mem", "64G"), and "exclusive" is ("exclusive", True)."""
     key, sign, value = text.partition("=")
     return key.lstrip("-"), value if sign else True
 
@@ -228,11 +232,13 @@ def cancel(
     finishes_round = cancel_job(job.number, now=now, trains=partial(is_training, runs))
     typer.echo(f"job {job.number} {'stops after its round' if finishes_round else 'is cancelled'}")
 
+    # A job of hpc-fl submit has a known script. Of the user's own sbatch job, only the runs are known.
     if isinstance(job, Submission):
         task = f"--array={job.task} " if job.task else ""
         typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(job.script)))}")
         return
     for number, folder in runs.items():
         if RunDir(folder).holds_run():
+            # Slurm numbers the tasks of an array as JOB_TASK.
             task = f"--array={number.partition('_')[2]} " if "_" in number else ""
             typer.echo(f"to resume later: sbatch {task}... --run-dir {shlex.quote(str(_short(folder)))}")

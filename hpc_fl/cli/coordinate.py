@@ -1,4 +1,9 @@
-"""The launcher of the store backend, which connects the supervisor of the workers to their coordinator."""
+"""The launcher of elastic jobs on the store backend, which uses torch.distributed instead of MPI.
+
+This process runs two things and connects them. The supervisor starts the workers, on this host or through ssh
+or srun, and sees them exit. The coordinator decides which workers are members of the run. A slot is a
+worker's index in the job. A ticket holds what a worker needs to reach the coordinator.
+"""
 
 import logging
 import math
@@ -46,7 +51,7 @@ class StoreJob:
 
     Attributes:
         program: The command of every worker.
-        places: The place of each worker. The first `ranks` found the run, and the others are spares.
+        places: The place of each worker. The first `ranks` begin the run, and the others are spares.
         ranks: The number of ranks.
         rules: The time limits, and the least number of ranks.
         interface: The network interface on which the coordinator listens, or None to choose one.
@@ -73,6 +78,7 @@ class StoreJob:
 
     def is_ended_by(self, signals: Sequence[signal.Signals]) -> bool:
         """Return whether these signals end the job at once, instead of after a checkpoint."""
+        # A user's script ends at any signal. Training stops with a checkpoint, unless Ctrl-C comes twice.
         return bool(signals) if self.script else signals.count(signal.SIGINT) > 1
 
     def describe(self) -> str:
@@ -96,6 +102,8 @@ def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
     remote = list(dict.fromkeys(place.host.address for place in places if place.host.via != "local"))
     if not remote and interface is None:
         return addresses.LOOPBACK
+
+    # An interface that the user has chosen comes first, and then this host's route to the other hosts.
     routed = next((address for address in map(_route, remote) if not addresses.is_loopback(address)), None)
     chosen = addresses.chosen_address(interface)
     if chosen and routed and addresses.is_loopback(chosen):
@@ -107,6 +115,7 @@ def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
 
 
 def _route(host: str) -> str:
+    """Return this machine's address on the route to ``host``, or else its outward address."""
     with suppress(ConfigError):  # Only ssh may know the name.
         if address := addresses.address_towards(addresses.resolve(host)):
             return address
@@ -127,14 +136,14 @@ def run_job(job: StoreJob) -> int:
         signals.append(signal.Signals(signum))
 
     def say(text: str) -> None:
-        if not job.is_ended_by(signals):  # The workers that this process ends are no news.
+        if not job.is_ended_by(signals):  # Do not report the loss of workers that this process ends.
             _say(text)
 
     quiet_torch()
     with handling_signals(record):
         with lasting_imports():
             from hpc_fl.elastic.membership.coordinator import Coordinator
-        if signals:
+        if signals:  # A signal came during the slow import, so no worker is started.
             return 128 + signals[0]
         with (
             Coordinator(address, ranks=job.ranks, rules=job.rules, say=say, spares=job.spares) as coordinator,
@@ -181,13 +190,14 @@ class _Watch:
     def run(self) -> int:
         """Report exits and signals to the coordinator until the job is over, and return its exit code."""
         coordinator = self._coordinator
-        unreported = dict[int, int]()
+        unreported = dict[int, int]()  # exit codes by slot, of which the coordinator has not been told
         while (interrupted := self._interrupted()) is None:
+            # A user's script may never contact the coordinator. Until it does, its exits decide alone.
             if self._job.script and not coordinator.contacted:
                 unreported.update(self._exits())
                 if (code := self._end_of_plain_script(unreported)) is not None:
                     return code
-            elif coordinator.code is not None:
+            elif coordinator.code is not None:  # The coordinator has ended the run.
                 return self._finish(coordinator.code)
             else:
                 unreported.update(self._exits())
@@ -207,6 +217,7 @@ class _Watch:
                 continue
             advice = "check that the host is up, and that ssh logs in there without a prompt"
             _say(f"worker{slot}: ssh to {host.name} has failed; {advice}")
+            # The job can do without as many unreachable workers as it has spares.
             self._unreachable += 1
             yield slot, _REPLACED if self._unreachable <= self._job.spares else EXIT_FAILURE
 
@@ -250,6 +261,7 @@ class _Watch:
             if (interrupted := self._interrupted()) is not None:
                 return interrupted
             for slot, worker_code in self._workers.exits():
+                # Only a member's own failure spoils a successful run: not a signal, and not a broken ssh.
                 if code == EXIT_OK and slot in present and worker_code > 0 and worker_code != SSH_FAILED:
                     code = worker_code
             time.sleep(_POLL_SECONDS)
@@ -261,5 +273,6 @@ class _Watch:
             return _TERMINATE_WITHIN
         if slot in self._coordinator.present:
             return math.inf if self._job.script else self._job.rules.round_timeout
+        # Any other worker is waited for only if it may have an error of a failed run to print.
         failed = self._coordinator.contacted and code in (EXIT_FAILURE, EXIT_CONFIG)
         return _REPORT_WITHIN if failed and slot not in self._coordinator.lost else 0.0

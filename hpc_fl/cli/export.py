@@ -56,7 +56,7 @@ def export(
     run = RunDir(run_dir)
     checkpoint = find_checkpoint(run_dir, round_)
     kind = kind or _FORMATS.get("" if output is None else output.suffix, "safetensors")
-    lazy = kind != "csv"
+    lazy = kind != "csv"  # Large tensors stay on disk until they are written.
     if kind not in _FORMATS.values():
         raise ConfigError(f"--format: got {kind!r}, expected safetensors, pt or csv")
     if small and not lazy:
@@ -65,6 +65,7 @@ def export(
     if party is None:
         stored_state = read_model(checkpoint, lazy=lazy)
         name = checkpoint.name
+        # The state is empty if each party has its own layers, and None in the oldest checkpoint format.
         if stored_state == {}:
             raise ConfigError(
                 f"{run_dir}: no site has the whole model; use --party NAME for this site's layers"
@@ -92,6 +93,7 @@ def export(
             "with strict=False.",
             err=True,
         )
+    # A model that was trained on tables needs their fitted preprocessing, so that is exported too.
     if run.recipe.exists():
         preprocessing_file = written.with_name(f"{written.stem}-preparation.json")
         preprocessing_file.write_text(run.recipe.read_text())
@@ -165,6 +167,7 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
     assert snapshot is not None
     migrate_checkpoint(snapshot, model)
 
+    # The model's buffers, such as BatchNorm's statistics, become the mean of the parties' buffers.
     buffers = LocalBuffers(model)
     buffers.restore(party_substates(snapshot.parties, "buffer"))
     model.load(snapshot.tensors["params"])

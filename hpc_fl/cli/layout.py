@@ -1,4 +1,8 @@
-"""The options of ``train`` and ``run`` that say where ranks start, and the choice of the elastic backend."""
+"""The options of ``train`` and ``run`` that say where ranks start, and the choice of the elastic backend.
+
+An elastic job continues when it loses a rank. Its backend is either ULFM, which is MPI's fault tolerance and
+is used on one machine, or the store backend, which uses torch.distributed on any number of hosts.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +122,7 @@ class Layout:
         if self.backend is Backend.ULFM and obstacle is not None:
             raise ConfigError(f"--elastic-backend: got ulfm, but {obstacle}; use --elastic-backend store")
         backend = Backend.ULFM if obstacle is None and self.backend is not Backend.STORE else Backend.STORE
+        # Without -n, every slot of the hosts that is not a spare's gets a rank.
         return replace(self, backend=backend, ranks=self.ranks or len(self.places()) - self.spares)
 
     def require_ranks(self, name: str, least: int) -> None:
@@ -126,6 +131,7 @@ class Layout:
             raise ConfigError(f"{name}: got {least}, but the job has {self.ranks} ranks; lower it")
 
     def _ulfm_obstacle(self, needs_store: Mapping[str, object]) -> str | None:
+        """Return the reason why ULFM cannot run this job, or None if it can."""
         from hpc_fl.comm.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
 
         if names := _given({**self.host_options, "--spares": self.spares or None, **needs_store}):
@@ -143,7 +149,7 @@ class Layout:
         """
         from hpc_fl.comm.launch import hosts
 
-        workers = self.ranks and self.ranks + self.spares
+        workers = self.ranks and self.ranks + self.spares  # None without -n
         if self.hosts is not None:
             host_list = hosts.parse_hosts(self.hosts)
         elif self.hostfile is not None:

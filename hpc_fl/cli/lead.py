@@ -79,16 +79,20 @@ def lead(
     folder = run_dir or new_folder(config).path
 
     signals = StopSignals()
+    # With cohort.within, the run may begin without absent sites, but not with fewer than these.
     fewest_sites = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
+    # Each site receives this when the run begins.
+    greeting = json.dumps({"resume": resume, "timeout": config.comm.timeout})
     hub = LeadHub(
         address,
         keys / "lead.key",
         names,
-        json.dumps({"resume": resume, "timeout": config.comm.timeout}),
+        greeting,
         report_connection,
         config.comm.timeout,
         within=config.cohort.within,
         fewest=min(len(names), fewest_sites),
+        # A site that connects late stops the run at a checkpoint, from which all resume together.
         returned=lambda name: signals.ask(f"the return of {name}"),
     )
     typer.echo(

@@ -60,6 +60,8 @@ def epsilon(
     if not 0 < delta < 1:
         raise ConfigError(f"hpc-fl epsilon: got --delta {delta:g}; expected a probability between 0 and 1")
 
+    # A release is one noisy sum. Describe it, and count the releases. Without --noise, its noise of 1 is a
+    # placeholder that noise_for replaces.
     has_dp_sgd_option = any(option is not None for option in (samples, batch_size, epochs, steps))
     if sampling in _DP_SGD_SAMPLINGS or has_dp_sgd_option:
         if samples is None or batch_size is None or fixed or (epochs and steps):
@@ -82,6 +84,7 @@ def epsilon(
 
     if wanted is not None:
         multiplier = sensitivity * noise_for(release, wanted, release_count, delta)
+        # Round up to four digits, because less noise would exceed the wanted epsilon.
         rounded_up = Context(prec=4, rounding=ROUND_CEILING).create_decimal(multiplier)
         typer.echo(f"noise {float(rounded_up):.4g}")
     else:
@@ -106,8 +109,10 @@ def _probability(sampling: str | None) -> float:
 
 
 def _release(noise: float, rate: float, fixed: bool) -> "Release":
+    """Describe a noisy sum over a sample: of a fixed size if ``fixed``, and else a Poisson sample."""
     from hpc_fl.privacy.accounting import Release
 
+    # The accountant takes a sample of a fixed size as (size, population). A rate of 1 means no sampling.
     share = Fraction(rate).limit_denominator(1_000_000)
     return Release(
         noise,
@@ -120,10 +125,11 @@ def _dp_sgd_round(
     sampling: str, samples: int, batch_size: int, epochs: int, steps: int | None
 ) -> tuple[float, int]:
     """Return the sampling rate, and the number of noisy gradients for which a round charges a sample."""
-    batches = -(-samples // batch_size)
+    batches = -(-samples // batch_size)  # in an epoch, rounded up
     if sampling == "poisson":
         return min(1.0, batch_size / samples), steps or epochs * batches
     if sampling == "shuffle":
+        # Shuffling earns no amplification, but a sample is in only one batch of each epoch that is begun.
         return 1.0, epochs if steps is None else -(-steps // batches)
     raise ConfigError(
         f"hpc-fl epsilon: got --sampling {sampling} with --samples; expected shuffle or poisson"

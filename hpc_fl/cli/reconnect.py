@@ -46,6 +46,7 @@ def report_connection(text: str) -> None:
 def parse_address(text: str, option: str) -> tuple[str, int]:
     """Return the host and the port of ``HOST:PORT``, or raise :class:`ConfigError` for ``option``."""
     host, _, port = text.rpartition(":")
+    # A port has 16 bits. An IPv6 host is written in square brackets.
     if not port.isdecimal() or not int(port) < 1 << 16:
         raise ConfigError(f"{option}: got {text!r}, expected HOST:PORT, as fl.example.org:7443")
     return host.strip("[]"), int(port)
@@ -96,11 +97,14 @@ def train_over(
         )
     except (SystemExit, TransportError) as error:
         cause = error.__cause__  # An error of all ranks has been printed, and has become a SystemExit.
+        # Secure aggregation must not repeat a sum without some of its parties, because the difference would
+        # reveal their updates. The restarted process therefore waits for more sites.
         if isinstance(cause, RepeatedSumError) and cause.missing and hub.size > sites_needed():
             needed = hub.size  # One more site than now, because the size includes the lead.
         elif not hub.lost:
             raise
 
+    # Either the run has failed above, or it has stopped to admit a returning site (``hub.again``).
     if result is None or (hub.again and result.outcome.stopped):
         report_connection("the run resumes once all sites have reconnected")
         sys.stdout.flush()

@@ -83,8 +83,10 @@ def run(
     from hpc_fl.comm.launch.mpirun import run_program
 
     layout = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ()))
+    # AsHorovodrun.parse_args has left horovodrun's own options in the context.
     horovodrun: HorovodrunOptions = context.obj
     limits = {"--silence": silence, "--wait": wait, "--round-timeout": round_timeout}
+    # These options rule out MPI's fault tolerance (ULFM), so an elastic job then uses the store backend.
     needs_store = {"--min-np": min_np, **limits, "--ticket": ticket}
 
     if join is not None:
@@ -129,6 +131,7 @@ def _rules(limits: dict[str, float | None], min_ranks: int | None) -> Rules:
     try:
         return make_section(Elastic, {**settings, "min_ranks": min_ranks or 1}).rules()
     except ConfigError as error:
+        # The message names a configuration key, but the user wrote an option.
         key, _, problem = str(error).splitlines()[0].partition(":")
         raise ConfigError(f"--{key.replace('_', '-')}:{problem}") from error
 
@@ -139,6 +142,7 @@ def _worker_variables(given: HorovodrunOptions, *, as_horovod: bool) -> dict[str
 
     _mention_unused([*given.unused, *given.mpirun_only])
     variables = script_variables(as_horovod=as_horovod, report_exits=False) | given.variables
+    # horovodrun's --network-interfaces has set this variable. Gloo is to use the same interfaces.
     interfaces = given.variables.get("NCCL_SOCKET_IFNAME")
     return variables | ({"GLOO_SOCKET_IFNAME": interfaces} if interfaces else {})
 
@@ -152,6 +156,7 @@ def _run_over_store(
     *,
     as_horovod: bool,
 ) -> int:
+    """Run the program as an elastic job on the store backend, and return the job's exit code."""
     from hpc_fl.cli.coordinate import StoreJob, run_job
 
     places = layout.places()
@@ -159,6 +164,7 @@ def _run_over_store(
     layout.require_ranks("--min-np", rules.min_ranks)
 
     worker_variables = _worker_variables(given, as_horovod=as_horovod)
+    # The coordinator listens on the first of the workers' interfaces, if any are named.
     interface = worker_variables.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
     forwarded_variables = user_variables() if layout.mpirun_hosts() else {}
     variables = forwarded_variables | layout.variables() | worker_variables

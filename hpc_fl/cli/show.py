@@ -131,6 +131,7 @@ def data(
     if columns := next((party.columns for party in local.parties.values()), ()):
         typer.echo(f"features: {listed(columns, 40)}")
 
+    # Data that come with their own parties keep them. Other data are partitioned as configured.
     if config.data.local or getattr(loaded, "named", None) is not None:
         dataset = as_dataset(local)
         typer.echo(f"parties here: {listed(f'{number} {name}' for number, name in enumerate(local.parties))}")
@@ -173,6 +174,7 @@ def plan(
     try:
         memory.require_fit()
     except ModelError as error:
+        # ``is_split`` means that the model is cut into pipeline stages.
         if memory.is_split:  # The cuts depend on this machine's memory, so there is no plan to show.
             raise
         typer.echo(f"warning: on this machine, {error}", err=True)

@@ -51,12 +51,14 @@ def site(
     config = settings.start_config()
     conditions = None if policy is None else load_policy(policy)
     if data is not None:
+        # This call raises if the pattern matches no file.
         matching_files(data, None)
         for conflict in forbidden_files({"data.train": data}, conditions.files if conditions else None):
             raise ConfigError(f"--data: {conflict.reason}")
 
     hub = SiteHub(parse_address(lead, "--lead"), key, report_connection)
     resume, timeout = _read_greeting(hub.told)
+    # The lead's time limit applies unless this site has set its own.
     hub.timeout = config.comm.timeout if "comm.timeout" in settings.values else timeout
     report_connection("all sites connected")
 

@@ -95,9 +95,11 @@ def train(
         words = with_elastic(words) if elastic else words
         raise typer.Exit(_sweep(array, words, layout, run_dir, resume=resume, dry_run=dry_run))
 
+    # Without a folder or a configuration file (a word without "="), --resume means the newest run.
     if resume and run_dir is None and all("=" in word for word in words):
         run_dir = newest_run(words)
     config = load(with_elastic(words) if elastic else words, run_dir if resume else None)
+    # ``layout.words()`` is empty if no option asks this process to start ranks.
     if no_ulfm and (not layout.words() or config.elastic.enabled):
         raise ConfigError("--no-ulfm: needs -n and cannot be combined with --elastic; remove it")
     request = _Request(config, words, run_dir, resume, policy, dry_run)
@@ -194,12 +196,14 @@ def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     if request.policy is not None:
         load_policy(request.policy)
 
+    # Name what started this process, if anything did. A worker of the store backend has a ticket.
     launch = runtime.launched()
     launcher = "hpc-fl" if Ticket.from_environment() is not None else launch and launch.by
     if launcher is not None and not request.dry_run:
         problem = f"{launcher} started this process already; leave this out, or start hpc-fl alone"
         reject(layout.options, problem)
 
+    # Inside a Slurm job, an elastic run starts workers on the job's nodes even without -n.
     fills_allocation = config.elastic.enabled and launcher is None and slurm_nodes() > 0
     if not layout.words() and not fills_allocation:
         return _train_here(request)
@@ -210,6 +214,7 @@ def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
 
 
 def _require_free_folder(request: _Request) -> None:
+    """Raise ConfigError before any worker starts if ``--run-dir`` cannot be used for this run."""
     from hpc_fl.engine.rundir import choose_folder
 
     if request.run_dir is not None:
@@ -217,9 +222,11 @@ def _require_free_folder(request: _Request) -> None:
 
 
 def _start_elastic(request: _Request, layout: Layout) -> int:
+    """Run an elastic job with MPI's fault tolerance (ULFM) if that suffices, or on the store backend."""
     from hpc_fl.config.compatibility.elastic import require_recoverable
 
     config = request.config
+    # Only the store backend has these two time limits, so setting one rules out ULFM.
     changed = config.elastic.model_dump(exclude_defaults=True, include={"silence", "round_timeout"})
     needs_store = {"comm.transport=torch": config.comm.transport == "torch"}
     chosen = layout.resolve(needs_store | {f"elastic.{key}": True for key in changed})
@@ -231,6 +238,7 @@ def _start_elastic(request: _Request, layout: Layout) -> int:
 
 
 def _over_store(request: _Request, layout: Layout) -> int:
+    """Run an elastic job under a coordinator in this process, and return its exit code."""
     from hpc_fl.cli.coordinate import StoreJob, run_job
     from hpc_fl.engine.rundir import resume_command, started_since
 
@@ -252,6 +260,7 @@ def _over_store(request: _Request, layout: Layout) -> int:
 
 
 def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
+    """Start the ranks with mpirun and return its exit code. After a stop or a failure, say how to resume."""
     from hpc_fl.comm import runtime
     from hpc_fl.comm.launch import mpirun
     from hpc_fl.engine.rundir import resume_command, resume_hint, started_since
@@ -264,7 +273,7 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     ulfm: bool | None
     if elastic:
         ulfm = True
-    elif supports_ulfm and not no_ulfm and not options:
+    elif supports_ulfm and not no_ulfm and not options:  # No hosts are named, so this is one machine.
         ulfm = None  # Use ULFM if it is available and costs no support for CUDA.
     else:
         ulfm = False
@@ -306,6 +315,7 @@ def _train_here(request: _Request) -> int:
         spare=request.spare,
     )
 
+    # If hpc-fl launched this rank, one of these variables is set, and that launcher says how to resume.
     launcher_advises = request.join is not None or REPORT_FILE in os.environ or TICKET_VARIABLE in os.environ
     if result.outcome.stopped and result.rank == 0 and result.run_dir is not None and not launcher_advises:
         command = resume_command(RunDir(result.run_dir), request.lasting_options())

@@ -46,6 +46,7 @@ def load_runs(
     runs = {}
     has_file = split_settings(list(settings))[0] is not None
     for task in sweep.tasks:
+        # Without a configuration file, a resumed run starts from the settings in its folder.
         stored = [str(folder / task.name / SETTINGS)] if folder and resume and not has_file else []
         if stored and not Path(stored[0]).exists():
             raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
@@ -97,6 +98,7 @@ def run_sweep(
     shown_at = time.monotonic()
     with handling_signals(lambda signum, _: signals.append(signum)):
         while running or (waiting and not signals):
+            # After a signal no further run starts, and the loop only waits for the running ones to stop.
             if waiting and not signals and len(running) < at_once:
                 run = waiting.popleft()
                 running[run] = _start(run, options, threads)
@@ -108,6 +110,7 @@ def run_sweep(
             if progress_is_due:
                 shown_at = time.monotonic()
 
+            # Pass new signals on to each run, and report those that have ended or whose progress is due.
             for run, process in list(running.items()):
                 for signum in new_signals:
                     process.send_signal(signum)

@@ -198,6 +198,7 @@ def restore(package: ModuleType) -> None:
         old_names |= {old: (home, new or old) for old, _, new in pairs}
 
     def find(wanted: str) -> Any:
+        # Python calls this, as the package's __getattr__, only for a name that the package does not have.
         if wanted in old_names:
             place, new = old_names[wanted]
             return getattr(import_module(f"hpc_fl.{place}"), new)
@@ -221,6 +222,7 @@ def restore(package: ModuleType) -> None:
     for member in _SHADOWED.get(name, "").split():
         sys.modules[f"{name}.{member}"] = _file(f"{name}.{member}", moved[member])
 
+    # Make the package's classes and functions accept their former keywords and methods.
     for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
         _accept_keywords(getattr(package, class_name), keywords.split())
     for class_name, methods in _FORMER_METHODS.get(name, {}).items():
@@ -299,7 +301,9 @@ class _Finder:
         return spec
 
 
+# The three finders must come before Python's own, which would load a module without its old names.
 sys.meta_path[:0] = _Finder(), MovedModules(), FormerPaths()
+# No finder sees these two modules: hpc_fl.build has no file, and hpc_fl is already being imported.
 sys.modules["hpc_fl.build"] = _build = ModuleType("hpc_fl.build", "A package that is gone.")
 vars(sys.modules["hpc_fl"])["build"] = _build
 restore(_build)

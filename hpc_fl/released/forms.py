@@ -95,6 +95,7 @@ def twolevel_bytes(n: int, nodes: Sequence[int], rank: int, *, shared: bool) -> 
 
     ``nodes`` gives each rank's machine. Without ``shared`` memory, the ranks of a machine exchange messages.
     """
+    # The buffer has a slice for each rank of the smallest machine. A larger one's extra ranks own none.
     slices = cut(n, min(Counter(nodes).values()))
     local_ranks = [sum(other == node for other in nodes[:peer]) for peer, node in enumerate(nodes)]
     local_rank = local_ranks[rank]

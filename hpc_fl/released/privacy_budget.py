@@ -60,9 +60,11 @@ class PrivacyBudget:
         return f"privacy budget spent: epsilon {self._told(self.outside):.3g} of {self.epsilon:g}"
 
     def _told(self, release: Release) -> float:
+        """Return the epsilon of the rounds so far, for the observer that ``release`` describes."""
         return release.epsilon(self.released * self.times, self.delta)
 
     def _after(self, rounds: int) -> float:
+        """Return the epsilon against those who get the model, after ``rounds`` rounds."""
         return self.outside.epsilon(rounds * self.times, self.delta)
 
     def __str__(self) -> str:

@@ -325,10 +325,12 @@ class MovedModules:
         successors = MOVED[module.__name__.removeprefix("hpc_fl.")]
 
         def find(name: str) -> Any:
+            # Names such as __path__ must not be forwarded: they describe this module to the import system.
             if not name.startswith("__"):
                 for path, renamed in successors.items():
                     current = dict(pair.split("=") for pair in renamed.split()).get(name, name)
-                    if hasattr(successor := import_module(f"hpc_fl.{path}"), current):
+                    successor = import_module(f"hpc_fl.{path}")
+                    if hasattr(successor, current):
                         return getattr(successor, current)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
