@@ -109,13 +109,15 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     if json_file is not None:
         # Fail now, not after the first case, if the file cannot be written.
         write_records(json_file, head, records)
-    print(caption(head), "" if show is not print_records else f"\n{TITLES}", flush=True)
+    column_titles = f"\n{TITLES}" if show is print_records else ""
+    print(caption(head), column_titles, flush=True)
     duration = "two minutes at most" if quick else f"about {minutes} minutes on 2 cores; --quick: two at most"
     say(f"bench {name}: {duration}")
     if quick:
         say("The targets are set for the full size, so --quick checks none.")
 
     for case_records in module.run({key: value for key, _, value in pairs}):
+        # ``bar`` is a record's target, and ``holds`` says whether the target is met.
         measured = [
             replace(record, bar=None, holds=None) if quick and record.bar is not None else record
             for record in case_records

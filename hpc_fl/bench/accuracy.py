@@ -89,6 +89,7 @@ class Runs:
             rounds = read_jsonl(folder / "metrics.jsonl")
 
         second_to_last = rounds[-2:][0]  # or the only round
+        # For each kind of message, the bytes that each rank sent. Their sum by rank is taken below.
         exchanged = [sent for kind, sent in second_to_last["bytes_sent"].items() if kind != "control"]
         return {
             "accuracy": rounds[-1].get("accuracy"),

@@ -42,7 +42,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     runs = Runs(Path(opts["config"]), opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
     dense: list[dict[str, Any]] = []
     for name in track({name: name for name in ("uncompressed", *opts.names("codec", CASES))}):
-        if name not in CASES:
+        if name not in CASES:  # The uncompressed runs, which come first and are the baseline.
             dense = runs.each("exchange.codec=identity")
             continue
         case, codec = CASES[name]

@@ -151,6 +151,7 @@ class _PlainLoop:
         self._round += 1
 
         # In place, because the loader holds this list as its batch sampler.
+        # The plan's rows are (step, party, sample), padded, and index the party's own samples.
         self._batches[:] = [
             self._rows[party][plan.rows[step, party, : plan.sizes[step, party]]].tolist()
             for party in parties
@@ -158,11 +159,13 @@ class _PlainLoop:
         ]
 
     def round(self) -> None:
+        """Train each party from the same start, and leave their mean, weighted by samples, in the module."""
         parameters = list(self._module.parameters())
         batches = iter(self._loader)
         start = parameters_to_vector(parameters).detach()
         mean = torch.zeros_like(start)
         for steps, share in zip(self._steps, self._rows.sizes / self._rows.sizes.sum(), strict=True):
+            # The parameters become views of the vector, so each party needs a copy.
             vector_to_parameters(start.clone(), parameters)
             optimizer = torch.optim.SGD(parameters, lr=_LR)
             for x, y in islice(batches, steps):

@@ -25,6 +25,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
     opts = BenchmarkOptions("memory", options)
     features = opts.number("features", least=10)
+    # These are generators, so only the selected ones do any work.
     cases = {"parties": _many_parties(opts), "ranks": over_ranks(features), "gpus": over_gpus(features)}
     for name in opts.names("case", cases):
         yield from cases[name]
@@ -40,7 +41,7 @@ def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     }
     plain_peak = 0.0
     for executor, count in track({"plain process": ("", 1), **cases}):
-        if not executor:
+        if not executor:  # The plain process comes first, because it is the baseline.
             plain_peak = median(run_worker(plain, width) for _ in range(times))
             continue
 
@@ -77,7 +78,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
     with worker() as (transport, folder):
         config = make_config(config_for(width, transport.size, executor))
         session = Session(config, transport, run_dir=folder / "run")
-        session.federation.last = _ROUNDS
+        session.federation.last = _ROUNDS  # The configured rounds are many, so that executor=auto tunes.
         session.run()
         chosen = session.context.executor_choice.name
         n = session.federation.model.n

@@ -48,7 +48,7 @@ CODECS: Final = {"dense": "identity", "top-k 1%": "topk"}
 
 def sleeping(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the cross-entropy after a sleep, four times as long on rank 0 if HPC_FL_BENCH_SLOW=1."""
-    if is_grad_enabled():
+    if is_grad_enabled():  # Sleep in training, but not in evaluation.
         slow = (
             os.environ.get("HPC_FL_BENCH_SLOW") == "1" and os.environ.get("OMPI_COMM_WORLD_RANK", "0") == "0"
         )
@@ -66,6 +66,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 def _virtual(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare the virtual time to an accuracy of FedBuff and of synchronous rounds, with one slow party."""
     runs = Runs(DIGITS, 4 * opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
+    # Nine parties take one unit of simulated time for their training, and the tenth takes SLOWEST.
     periods = f"simulate={{periods: {[1.0] * 9 + [float(SLOWEST)]}}}"
     settings = "parties=10", periods, f"stop.accuracy={float(opts['accuracy']) / 100}"
     for seed in track({f"one slow party, seed {seed}": seed for seed in runs.seeds}):
@@ -140,6 +141,7 @@ def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
                 f"exchange.overlap={str(overlap).lower()}", "exchange.dense.algorithm=ring",
             ]  # fmt: skip
             lab.run([*module_command(), "train", *settings, "--run-dir", str(folder)], capture=True)
+            # Skip the start-up, and the last round, which also finishes the exchange in flight.
             records = read_jsonl(folder / "metrics.jsonl")[3:-1]
             seconds[overlap] = sum(record["round_seconds"] for record in records) / len(records)
 

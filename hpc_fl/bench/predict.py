@@ -61,6 +61,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     )
     for hosts, rate in track({f"{hosts} hosts at {rate}": (hosts, rate) for hosts, rate in points}):
         records = list(_measure_and_predict(machine, hosts, rate, times))
+        # The ratio is measured / predicted, so this is |predicted - measured| / measured.
         errors += (100 * abs(1 / record.ratio - 1) for record in records if record.ratio)
         yield records
 
@@ -107,6 +108,7 @@ def _measure_and_predict(machine: Machine, hosts: int, rate: str, times: int) ->
 
 def _world(machine: Machine, hosts: int, rate: str) -> ClusterModel:
     """Return the fitted cost model with its bandwidth scaled to links of ``rate``."""
+    # Both rates have been checked to limit the links, so neither is None.
     rate_ratio = (netns.bits_per_second(rate) or 0) / (netns.bits_per_second(_FITTED_RATE) or 1)
     link = Link(machine.between.latency.value, machine.between.bandwidth.value * rate_ratio)
     kernels = {name: speed.kernel for name, speed in machine.kernels.items()}

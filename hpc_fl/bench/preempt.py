@@ -60,6 +60,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             _preempted(_command(ranks, preempted, _ENDLESS), preempted, rng, within)
             for _ in track({f"preemption {number + 1}": None for number in range(times)})
         ]
+        # ``rounds`` lists the rounds that have a checkpoint. The comparison below trains one more.
         last = max(rounds(preempted / "checkpoints"), default=0) + 1
         fields = {"ranks": ranks, "threads": 1}
         yield [Record.at_most(f"lost by one of {times} preemptions", max(lost_rounds), 1, "rounds", **fields)]

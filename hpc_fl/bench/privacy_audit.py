@@ -101,6 +101,7 @@ def _party_level(
         "parties": CANARIES,
         "training": {"steps": 1, "batch_size": 1, "executor": "loop"},
         "strategy": {"name": "fedavg", "weighting": "equal"},
+        # ``secure`` names the method of secure aggregation. Encryption, unlike masks, needs a server rank.
         "exchange": {"transforms": transforms, "secure": secure and {"by": secure}},
         "comm": {"servers": int(secure not in (None, "masks"))},
         "privacy": {"delta": DELTA},
@@ -151,6 +152,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
                     "reported epsilon",
                     reported,
                     1.0,
+                    # With the noise the bound must not exceed the reported epsilon, and without it, it must.
                     holds=(bound <= reported) == noise,
                     better="lower" if noise else "higher",
                     unit="epsilon",
@@ -175,6 +177,7 @@ def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, flo
     config = case.config()
     present = np.random.default_rng(seed).random(CANARIES) < 0.5
     sampling = None if config.training.dp is None else config.training.dp.sampling
+    # With samples of a fixed size, neighbouring data sets differ by a replacement and not by a removal.
     replaced = sampling == "shuffle" or config.cohort.name == "uniform"
 
     # An absent canary is replaced by its opposite, or removed by giving it a zero gradient.
@@ -195,6 +198,7 @@ def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, flo
     if record.get("epsilon_relation") != ("replace_one" if replaced else "add_or_remove"):
         raise HpcFlError(f"the audited run reports no epsilon for the audited relation: {record}")
 
+    # Guess that the canaries with the largest weights were present.
     correct = int(present[weights.topk(_GUESSES).indices].sum())
     return lower_bound(correct, _GUESSES, CANARIES, DELTA), record["epsilon"]
 
@@ -220,6 +224,8 @@ def lower_bound(correct: int, guesses: int, canaries: int, delta: float) -> floa
     from scipy.stats import binom
 
     def p_value(epsilon: float) -> float:
+        # With W the binomial variable and v = correct, tails[i] = P(W >= v - i). The p-value is P(W >= v) + 2
+        # * canaries * delta * max over i >= 1 of P(v > W >= v - i) / i.
         shortfalls = np.arange(correct + 1)
         tails = binom.sf(correct - 1 - shortfalls, guesses, 1 / (1 + np.exp(-epsilon)))
         slope = np.max((tails[1:] - tails[0]) / shortfalls[1:], initial=0.0)

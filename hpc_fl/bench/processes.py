@@ -107,6 +107,7 @@ def _command(python: str, work: Callable[..., object], arguments: Sequence[objec
 
 
 def _answer(printed: str) -> Any:
+    """Return the result that rank 0 has printed as JSON, on the only line that starts with the marker."""
     [answer] = (line for line in printed.splitlines() if line.startswith(_ANSWER))
     return json.loads(answer.removeprefix(_ANSWER))
 
@@ -197,6 +198,7 @@ def available() -> int:
 
 def _sizes(file: str, names: tuple[str, ...]) -> dict[str, int]:
     """Parse the named entries of a /proc file, such as "VmRSS:  1234 kB", into bytes."""
+    # An absolute ``file`` replaces the folder /proc/self.
     lines = (line.split() for line in (Path("/proc/self") / file).read_text().splitlines())
     entries = {words[0].rstrip(":"): words[1:] for words in lines if len(words) == 3}
     return {name: 1024 * int(entries[name][0]) for name in names}

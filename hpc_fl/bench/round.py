@@ -103,6 +103,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         arguments = name, rounds, opts["executor"]
         records = _run_concurrently(1, arguments, count)
         if SHAPES[name].jobs > 1:
+            # The single run is only the baseline of several runs at once, and is not reported itself.
             alone = records.pop()
             together = _run_concurrently(SHAPES[name].jobs, arguments, count)
             records += _compare_with_single_run(alone, together)
@@ -200,6 +201,7 @@ class _RoundComparison:
 
     def tune_baseline_threads(self, share: int, times: int) -> None:
         """Find the plain loop's fastest thread count, up to ``share``. Every rank must call this."""
+        # Entry i is the time with i + 1 threads. Counts that are not tried stay infinite.
         seconds = np.full(share, np.inf)
         powers_of_two = (1 << exponent for exponent in range(share.bit_length()))
         for threads in sorted({share, *powers_of_two}):
@@ -230,6 +232,7 @@ class _RoundComparison:
 
     def record(self, name: str, seconds: Sequence[float]) -> Record:
         """Build the record from the slowest rank's times. Every rank must call this."""
+        # The time of a round, that of the plain loop, and the bytes that this rank sends in a round.
         slowest = np.array([*seconds, self._session.context.ledger.total / self._federation.round])
         self._transport.allreduce(slowest, "max")
         round_seconds, plain_seconds, sent = map(float, slowest)

@@ -55,6 +55,7 @@ def _sparse_settings(which: str, ratio: float, bits: int) -> tuple[str, ...]:
 
 def _encrypted(scheme: str) -> Open:
     def make(transport: Transport, ledger: Ledger, _: int) -> EncryptedSum:
+        # The last rank is the server that adds the ciphertexts, and all others contribute.
         adder = transport.size - 1
         encrypted = EncryptedSum(transport, ledger, adder=adder, scheme=scheme)
         encrypted.among(range(adder), range(adder))

@@ -50,6 +50,11 @@ def over_gpus(features: int) -> Iterator[list[Record]]:
 def _compare(
     features: int, device: str, parallel: dict[str, int], titles: tuple[str, str], target: float | None
 ) -> list[Record]:
+    """Return the records of the split run's peak against the unsplit run's, and of the plan's errors.
+
+    ``parallel`` is the split run's section of the configuration. ``titles`` names the split run and then the
+    unsplit one.
+    """
     n = LAYERS * features * (features + 1)
     peaks = []
     errors = []
@@ -110,6 +115,7 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
             session.run()
             session.close()
             devices = session.context.model.devices
+            # Free the first session, so that it does not add to the second one's peak.
             del session
             gc.collect()
         if config.device == "cpu":

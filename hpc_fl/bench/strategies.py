@@ -47,6 +47,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         settings = (*TRAINING, goal, f"partition.alpha={skew}", f"strategy={STRATEGIES[name]}")
         results[skew][name] = runs.each(*settings)
 
+        # A run stops at the accuracy, so its number of evaluations is the rounds that it needed.
         rounds = mean(len(result["accuracies"]) for result in results[skew][name])
         fedavg_rounds = mean(len(result["accuracies"]) for result in results[skew]["fedavg"])
         has_target = name in CORRECTED and float(skew) <= min(map(float, skews))

@@ -82,6 +82,7 @@ def _compare(shape: str, suffix: str, percent: int) -> list[Record]:
     make_table, full_size, unit = SHAPES[shape]
     small = max(40, full_size * percent // 100 // GROWTH)
     with TemporaryDirectory() as folder:
+        # Three tables: a tiny one for the warm-up, the small one, and the large one.
         warm_up, *paths = (
             str(write_table(Path(folder, f"{number}.{suffix}"), make_table(size)))
             for number, size in enumerate((40, small, GROWTH * small))

@@ -49,6 +49,7 @@ def write_workbook(path: Path, sheets: Mapping[str, str]) -> Path:
         )
         return f'<Relationships xmlns="{_SCHEMAS}/package/2006/relationships">{listed}</Relationships>'
 
+    # An .xlsx file is a zip archive of XML parts. Relationship rN leads from the workbook to sheet N.
     names = "".join(
         f'<sheet name={quoteattr(name)} sheetId="{number}" r:id="r{number}"/>'
         for number, name in enumerate(sheets)

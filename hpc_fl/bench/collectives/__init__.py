@@ -82,7 +82,7 @@ def _places(opts: BenchmarkOptions) -> list[Place]:
 
 
 def _series(opts: BenchmarkOptions, n: int, **more: Any) -> Series:
-    """Build a series of ``n`` elements from the options, with ``more`` overriding its fields."""
+    """Build a series, which is what one job measures, on ``n`` elements. ``more`` overrides the options."""
     peers = [peer for peer in PEERS if opts["peers"] != "0" and installed(peer)]
     schemes = more.get("schemes", opts.names("schemes", CASES))
     if peers and _LOW_RANK in schemes:
@@ -104,6 +104,7 @@ def _lab_series(opts: BenchmarkOptions) -> dict[str, Series]:
     series_by_name = {f"lab: {n} elements": _series(opts, n, wire=True) for n in sizes}
     series_by_name["lab: 4 KB"] = _small(opts)
     if runs and _LOW_RANK in opts.names("schemes", CASES):
+        # This series times nothing. It only tests that many short runs end without a hang.
         stress = _series(opts, sizes[0], schemes=(), peers=(), endure={_LOW_RANK: runs})
         series_by_name[f"lab: {runs} runs of {_LOW_RANK}"] = stress
     return series_by_name
@@ -119,6 +120,7 @@ def _measure_in_lab(series_by_name: dict[str, Series], hosts: int, rate: str) ->
             except TransportTimeout:
                 if not series.endure:
                     raise
+                # A hang of the stress test is a result: none of its runs counts as ended.
                 name = f"{_LOW_RANK}, {series.endure[_LOW_RANK]} runs"
                 yield [Timing(name, series.n, hosts, 1, limit, ended=0)]
 
@@ -130,5 +132,6 @@ def _local_series(opts: BenchmarkOptions) -> dict[str, tuple[int, Series]]:
     medium_series = _series(opts, min([MEDIUM, *sizes]))
     jobs = [(ranks, _series(opts, size)) for size in sizes or (_LOCAL_N,)]
     jobs.append((ranks, _small(opts)))
+    # These jobs show how the bytes grow with the number of ranks.
     jobs += [(count, medium_series) for count in opts.numbers("p", 2)]
     return {f"local: {series.n} elements, {count} ranks": (count, series) for count, series in jobs}

@@ -123,6 +123,7 @@ def _low_rank(transport: Transport, ledger: Ledger, n: int) -> Compressed:
 
 
 def _ring_bytes(itemsize: int) -> Callable[[int, int], float]:
+    """Return the formula for a rank's bytes in a ring allreduce, whose elements have ``itemsize`` bytes."""
     return lambda n, ranks: 2 * (ranks - 1) / ranks * itemsize * n
 
 
@@ -144,6 +145,7 @@ CASES: Final[Mapping[str, Case]] = {
         local={HOROVOD: 0.7, FLOOR: _FLOOR_TARGET},
         medium={HOROVOD: 1.0},
         break_even=15.0,
+        # In each of two phases, every other rank gets a shard's sign bits and a scale of 4 bytes.
         formula=lambda n, ranks: 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4),
     ),
     "onebit blocks": _reduction(OneBit(block=SIGN_BLOCK)),
@@ -186,8 +188,8 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
     from mpi4py import MPI as mpi  # noqa: N811
 
     comm = mpi.COMM_WORLD.Dup()
-    peer = transport.rank ^ 1
-    views: dict[int, tuple[object, object]] = {}
+    peer = transport.rank ^ 1  # Ranks 0 and 1 are a pair, 2 and 3, and so on.
+    views: dict[int, tuple[object, object]] = {}  # the arrays to send and to receive, by the buffer's address
 
     def swap(buffer: Tensor) -> None:
         # Cache the NumPy views, so that creating them is not counted against MPI.

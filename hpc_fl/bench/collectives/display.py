@@ -24,10 +24,12 @@ def print_table(records: Sequence[Record]) -> None:
         console = terminal(highlight=False, width=140)
 
     table = plain_table(*_TITLES, *(f"x {peer}" for peer in PEERS))
+    # A case with a colon, such as "...: bytes", is a further check of a scheme and gets no row.
     for title in dict.fromkeys(record.case for record in records if ": " not in record.case):
         table.add_row(*_cells([record for record in records if record.case == title]))
     if table.row_count:
         console.print(table)
+    # A record's ``yardstick`` is the name of its baseline, and ``bar`` is its target.
     if any(record.yardstick.endswith("(not installed)") for record in records):
         console.print(
             "Horovod is not installed (bash scripts/install_horovod.sh): targets against it are skipped."
@@ -72,9 +74,11 @@ def draw(records: Sequence[Record], path: Path) -> None:
     timed = timed or [record for record in records if record.unit == "s"]
     panels: dict[str, list[Record]] = {}
     for record in timed:
+        # A case is named "scheme, size x ranks, place". All but the scheme selects the panel.
         panels.setdefault(record.case.partition(", ")[2], []).append(record)
 
     with plotting():
+        # Two columns, with room for one more panel, which shows the bytes.
         rows = len(panels) // 2 + 1
         figure, axes_by_row = grid(rows, 2, 4.2 * rows, width=16.0)
         axes = [axis for row in axes_by_row for axis in row]

@@ -17,7 +17,7 @@ from hpc_fl.compression import QSGD, OneBit
 N: Final = 8_000_000
 """The default number of elements, and the least to which the target applies."""
 RANKS: Final = (4, 32)
-"""These numbers of ranks exchange messages and rows."""
+"""The default numbers of ranks: one for each of the two ways in which the reduction sends its shards."""
 _TARGET: Final = 1.2
 _TIME_LIMIT: Final = 600.0
 
@@ -29,6 +29,7 @@ def compare_codecs(n: int, rank_counts: Sequence[int], *, times: int, warmup: in
     try:
         for ranks in rank_counts:
             medians = run_ranks(ranks, partial(_median_seconds, n=n, times=times, warmup=warmup), _TIME_LIMIT)
+            # Each rank returns a time for each of the two codecs. Average them over the ranks.
             four_bits, one_bit = map(fmean, zip(*medians, strict=True))
             title = f"fourbit, {n / 1e6:.3g}M x {ranks}, processor time of a rank"
             target = _TARGET if n >= N else None

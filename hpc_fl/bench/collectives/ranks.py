@@ -189,7 +189,7 @@ class _CallTimer:
             self._buffer.zero_()  # Repeated sums would overflow float32.
             return
         self._turn += 1
-        cut = self._turn * 7_368_787 % self._series.n
+        cut = self._turn * 7_368_787 % self._series.n  # A large stride gives an unrelated offset each time.
         self._buffer[: self._series.n - cut] = self._source[cut:]
         self._buffer[self._series.n - cut :] = self._source[:cut]
 
@@ -201,6 +201,7 @@ class _CallTimer:
 def measure(transport: Transport, series: Series) -> list[Timing]:
     """Time every scheme and baseline of a series. Every rank must call this, and all get the same timings."""
     subjects = [_Subject(name, series.case(name)) for name in (*series.schemes, *series.peers)]
+    # A scheme's floor is the computation that it cannot avoid, and is timed as a subject of its own.
     subjects += [
         _Subject(floor_name(subject.name), Case(subject.case.floor, has_residual=subject.case.has_residual))
         for subject in subjects
@@ -251,10 +252,11 @@ def _stress_test(transport: Transport, series: Series, name: str, runs: int) -> 
 
 
 def _timing(transport: Transport, series: Series, subject: _Subject) -> Timing:
+    """Summarise a subject's samples, with the bytes of the rank that sent most. Every rank must call this."""
     bytes_by_rank = np.zeros((transport.size, 2), np.int64)
     transport.allgather(np.array([subject.sent, subject.wire]), bytes_by_rank)
     calls = series.times * series.repeats
-    sent, wire = (bytes_by_rank / calls).T
+    sent, wire = (bytes_by_rank / calls).T  # each (ranks,): by the ledger, and by the network interface
     busiest = int(sent.argmax())
 
     seconds = float(_STATISTICS[series.statistic](subject.seconds))

@@ -1,4 +1,8 @@
-"""Converts the ranks' timings into records with baselines and targets."""
+"""Converts the ranks' timings into records with baselines and targets.
+
+A peer is another library's allreduce. A scheme's floor is the computation that it cannot avoid. In a record,
+``yardstick`` is the baseline, ``bar`` the target, and ``holds`` says whether the target is met.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -75,6 +79,7 @@ class _Scheme:
         timing = self.timing
         fields = self._fields
 
+        # The time, compared with the link's limit, with each peer, and with the floor.
         if self._limit is not None:
             yield self._compare(LIMIT, self._limit)
         for peer in peers:
@@ -88,6 +93,7 @@ class _Scheme:
         for name in self.found.keys() & (target_baselines - {*PEERS, *peers}):
             yield self._compare(name, self.found[name].seconds)
 
+        # Where a target does not apply, the value is still recorded, with the target removed.
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
             record = Record.at_least(
@@ -136,6 +142,7 @@ class _Scheme:
         return replace(record, yardstick_seconds=None, ratio=None, bar=self._target(peer), holds=None)
 
     def _target(self, baseline: str) -> float | None:
+        """Return the allowed ratio to ``baseline`` at this size and place, or None if there is no target."""
         if self.timing.n == SMALL:
             return self.case.short.get(baseline)
         if (self.timing.n, self.timing.ranks, self.place.name) == (MEDIUM, 2, "local"):

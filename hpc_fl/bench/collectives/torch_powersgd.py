@@ -51,7 +51,7 @@ def torch_powersgd(
     group = _private_group(transport)
     if batched is None:
         seconds = np.array([_seconds(_hook(group, shapes, setting), shapes) for setting in (False, True)])
-        transport.allreduce(seconds)
+        transport.allreduce(seconds)  # so that all ranks choose the same setting
         batched = bool(seconds[1] < seconds[0])
     yield _hook(group, shapes, batched)
     # The hook's callbacks run on the group's threads, and must end before the group can be destroyed.
@@ -90,7 +90,7 @@ def _hook(group: Any, shapes: Sequence[tuple[int, ...]], batched: bool) -> Calla
         warm_start=True,
         batch_tensors_with_same_shape=batched,
     )
-    state.iter = _DENSE_STEPS
+    state.iter = _DENSE_STEPS  # Skip the dense steps, so that the first call already compresses.
     bucket: Any = None
 
     def call(buffer: Tensor) -> object:
@@ -125,7 +125,7 @@ def _private_group(transport: Transport) -> Any:
     if transport.rank == 0:
         server = socket.create_server((address, 0))
         port[0] = server.getsockname()[1]
-        listener = server.detach()
+        listener = server.detach()  # The store takes over the socket, which keeps the port reserved.
     transport.broadcast(port)
     store = TCPStore(
         address, int(port[0]), transport.size, transport.rank == 0, _TIMEOUT, master_listen_fd=listener

@@ -43,6 +43,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         opts.numbers("rounds"),
         opts.names("strategies", STRATEGIES),
         opts.names("optimizers", TASKS["fashion"].rates),
+        # The dense and the unrotated runs come first, because later ones are compared with them.
         (DENSE, *sorted(opts.names("codecs", CODECS), key=lambda name: name != "unrotated")),
         opts.numbers("ranks", 2),
         [opts.number("nodes")],
@@ -99,7 +100,10 @@ def process_pool(opts: BenchmarkOptions) -> Iterator[ProcessPoolExecutor]:
 
 
 def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: int = 0) -> Record:
-    """Compare a case's scores with the dense ones of the same seeds. The guard acted in ``alarms`` runs."""
+    """Compare a case's scores, ``found``, with the dense ones of the same seeds.
+
+    ``alarms`` is the number of runs in which the guard against oscillation had to act.
+    """
     task = TASKS[case.task]
     title = _title(case)
     warns = case.warns()
@@ -122,6 +126,8 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: 
         target = {"onebit": 2.0, "qtopk": 2.0, "topk": topk_target}.get(case.codec)
         record = Record.of(title, fmean(found), "dense", fmean(dense), target, unit="loss", ranks=case.ranks)
 
+    # Whatever the score, 1-bit fails if a main strategy needed the guard, and other cases pass if they warned
+    # the user at their start.
     if alarms and is_main and case.codec == "onebit":
         return replace(record, holds=False)
     if warns and task.by_accuracy and not is_main:
@@ -133,7 +139,7 @@ def compare_with_unrotated(case: Case, found: Sequence[float], unrotated: Sequen
     """Compare 1-bit's scores with those of plain blocks. They may be worse by two standard errors."""
     by_accuracy = TASKS[case.task].by_accuracy
     worse_by = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
-    allowed = float(np.nan_to_num(2 * standard_error(worse_by)))
+    allowed = float(np.nan_to_num(2 * standard_error(worse_by)))  # 0 with a single seed
     unit = "%" if by_accuracy else "loss"
     more = {"holds": bool(worse_by.mean() <= allowed), "unit": unit, "ranks": case.ranks}
     return Record.of(_title(case), fmean(found), "unrotated", fmean(unrotated), None, **more)

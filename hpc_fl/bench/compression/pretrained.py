@@ -104,6 +104,7 @@ class MiniLM(nn.Module):
         """Return the logits of token ids (batch, tokens), which are padded with 0."""
         mask = ids > 0
         states = self.encoder(input_ids=ids, attention_mask=mask).last_hidden_state
+        # The states are (batch, tokens, 384). The head gets their mean over the tokens that are not padding.
         logits: Tensor = self.head((states * mask[..., None]).sum(1) / mask.sum(1, keepdim=True))
         return logits
 

@@ -190,6 +190,7 @@ def raw_columns(_: Path) -> Dataset:
     count = 8000
     categories = rng.integers(60, size=count)
     x = np.concatenate([np.eye(60)[categories], 30 * rng.normal(size=(count, 4))], 1)
+    # The wide columns get small weights. With Gumbel noise, the argmax samples a class from the softmax.
     weights = rng.normal(size=(64, 8)) * np.repeat([2.0, 0.03], [60, 4])[:, None]
     return _split("raw columns", x, (x @ weights + rng.gumbel(size=(count, 8))).argmax(1))
 

@@ -183,7 +183,10 @@ TASKS: Final[Mapping[str, Task]] = {
 
 
 class _Watcher(Callback):
-    """Sees each party's update, which rules out step-ahead error feedback."""
+    """A callback that asks for each party's update, only for the side effect of asking.
+
+    That rules out step-ahead error feedback, in which parties start ahead of the global model.
+    """
 
     def on_trained(self, *_: Any, **__: Any) -> None:
         """Do nothing."""
@@ -195,7 +198,7 @@ class Case(NamedTuple):
     Attributes:
         nodes: With several, the run compresses in two levels.
         steps: The local steps of a round, or None for those of the task.
-        is_watched: Whether a callback keeps the parties from starting ahead.
+        is_watched: Whether the run has a :class:`_Watcher`, which rules out step-ahead error feedback.
     """
 
     task: str
@@ -290,7 +293,7 @@ def train_case(case: Case, seed: int, fashion: Path) -> Run:
 
         # The dense result does not depend on the ranks, beyond rounding.
         ranks = 1 if case.codec == DENSE else case.ranks
-        hosts = [number * case.nodes // ranks for number in range(ranks)]
+        hosts = [number * case.nodes // ranks for number in range(ranks)]  # each rank's simulated node
         result = run_ranks(ranks, rank, TIME_LIMIT, hosts=hosts)[0]
         last_round = read_jsonl(run_dir / "metrics.jsonl")[-1]
 

@@ -1,7 +1,8 @@
 """``hpc-fl bench faults``: elastic training on the virtual cluster, under a seeded schedule of faults.
 
-Each case runs in a process of its own on the lab, which forks the coordinator and the workers. The method is
-described in docs/benchmarks/faults.md.
+The virtual cluster, or lab, is a set of network namespaces on this machine. Each case runs in a process of
+its own there, which forks the coordinator and the workers. A commit is the completion of a round by a rank.
+The method is described in docs/benchmarks/faults.md.
 """
 
 import sys
@@ -44,6 +45,7 @@ class _Plan:
     def call(self, work: Callable[..., object], *arguments: object, python: str = sys.executable) -> Any:
         """Return the result of ``work(lab's name, *arguments)`` on a new lab."""
         limit = TIME_LIMIT + _MOST_PER_FAULT * self.silence * self.faults
+        # The workers' hosts are followed by one for the coordinator, on which ``work`` runs.
         with NetLab(STORE_HOST, self.rate, ttl=2 * limit) as lab:
             return run_on_host(
                 work, lab.layout.name, *arguments, lab=lab, host=STORE_HOST, timeout=limit, python=python
@@ -93,6 +95,7 @@ def _fallback(plan: _Plan) -> Iterator[list[Record]]:
 
 def _recovery(plan: _Plan) -> Iterator[list[Record]]:
     seconds = plan.call(recovery.time_recoveries, plan.times, plan.seed, plan.silence)
+    # For each kind of recovery: the record's title, and the most seconds that are allowed.
     targets = {
         "kill": ("kill to next commit", 1.0),
         "freeze": ("freeze to next commit", plan.silence + 1.0),
@@ -116,6 +119,7 @@ def _against_torchft(plan: _Plan, case: str, lost: float) -> Record:
     python = plan.torchft / "bin" / "python"
     if not python.exists():
         missing = "torchft is not installed: bash scripts/install_torchft.sh"
+        # A record with the measured time, but without a baseline's time, a ratio or a verdict.
         return Record(case, 0, HOSTS, 1, lost, missing, None, None, 0, 1.0, None)
 
     by_timeout = plan.call(torchft_baseline.search, plan.times, plan.calm, plan.seed, python=str(python))

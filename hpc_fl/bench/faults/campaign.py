@@ -51,6 +51,7 @@ def run_schedule(
         injector = Injector(run, Links(lab), disk)
         began = time.monotonic()
         try:
+            # Growth of resources can be measured only while the processes live, so these faults come first.
             survivable = [fault for fault in schedule if fault.kind not in ENDS_THE_RUN]
             grown = _growth_during(survivable, injector, run)
             for fault in schedule:
@@ -66,11 +67,11 @@ def run_schedule(
         if not failure:
             records.append(_none(f"{workload}: lost or repeated", len(checks.repeated_rounds(run.commits))))
             records += _outcome(workload, run)
-            records += [
-                Record.at_most(f"{workload}: growth of {who}", *limit, ranks=HOSTS)
-                for who, usage in grown.items()
-                for limit in zip(usage, checks.ALLOWED_GROWTH, ("fds", "threads", "MB"), strict=True)
-            ]
+            for who, usage in grown.items():
+                title = f"{workload}: growth of {who}"
+                units = ("fds", "threads", "MB")
+                for growth, allowed, unit in zip(usage, checks.ALLOWED_GROWTH, units, strict=True):
+                    records.append(Record.at_most(title, growth, allowed, unit, ranks=HOSTS))
 
     summary = {"injected": dict(injector.injected), "seconds": seconds, "failure": failure}
     return summary | {"records": list(map(asdict, records))}
@@ -80,11 +81,13 @@ def run_fallback(lab_name: str, silence: float) -> list[dict[str, Any]]:
     """Kill a rank together with the only holder of its replica, and return the checks' records."""
     case = "rank and replica lost"
     with _launched(NetLab.attach(lab_name), "scaffold", silence, replicas=1) as (run, _):
+        # Wait until halfway between two checkpoints, so that there is one to read and rounds are lost.
         middle = CHECKPOINT_EVERY // 2
         run.next_commit(
             lambda one: one.round > middle and one.round % CHECKPOINT_EVERY == middle, "a checkpoint"
         )
 
+        # Ranks 1 and 2 are neighbours, so one of them holds the other's only replica.
         victims = run.by_rank()[1:3]
         for victim in victims:
             victim.send(signal.SIGSTOP)  # Neither may hand its state on while the other is being killed.
@@ -126,6 +129,7 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
     """Check a run that has stopped."""
     commits = run.commits
     recorded = read_jsonl(RunDir(run.folder).metrics)
+    # A segment is a stretch of rounds with the same workers. The run is recomputed without any fault.
     segments = segments_of(commits, recorded)
     error = checks.model_error(commits, recompute(run.config, segments))
 

@@ -1,4 +1,8 @@
-"""The properties that a run must have after any faults, as functions of what was observed."""
+"""The properties that a run must have after any faults, as functions of what was observed.
+
+A commit is one worker's report of a completed round. A group is the set of workers between two changes of
+membership, and is identified by (launch, generation).
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -31,6 +35,7 @@ def model_error(commits: Sequence[Commit], expected: Trajectory) -> float:
 
 
 def _distance(models: Models, others: Models) -> float:
+    """Return the largest difference of any element, or infinity if a model is missing or not finite."""
     largest = np.max([np.abs(model - others.get(name, np.inf)).max() for name, model in models.items()])
     return float(largest) if np.isfinite(largest) else np.inf
 
@@ -61,6 +66,7 @@ def repeated_rounds(commits: Sequence[Commit]) -> set[int]:
 
 def misrecorded_rounds(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]]) -> set[int]:
     """Return the rounds that lack exactly one record, in order, with the members that last committed them."""
+    # Of several groups that trained a round, the newest overwrites the others.
     oldest_first = sorted(commits, key=lambda one: one.group)
     members = {commit.round: commit.members for commit in oldest_first if not commit.restored}
 
@@ -78,13 +84,15 @@ def minority_generations(commits: Sequence[Commit]) -> set[tuple[int, int]]:
     groups = sorted({(commit.group, commit.members) for commit in commits})
     return {
         group
-        for (earlier, before), (group, members) in pairwise(groups)
-        if earlier[0] == group[0] and 2 * len(set(before) & set(members)) < len(before)
+        for (previous_group, previous_members), (group, members) in pairwise(groups)
+        if previous_group[0] == group[0]  # the same launch
+        and 2 * len(set(previous_members) & set(members)) < len(previous_members)
     }
 
 
 def needless_drops(segments: Sequence[Segment], records: Sequence[Mapping[str, Any]]) -> set[int]:
     """Return the rounds whose record names the dropped residual of a worker that had not left the group."""
+    # Segments number their rounds from 0, and records from 1.
     left = {(segment.rounds.start + 1, name) for segment in segments for name in segment.dropped}
     return {
         record["round"]

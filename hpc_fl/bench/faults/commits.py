@@ -1,4 +1,7 @@
-"""Observes the commits inside each worker, so that the checks do not depend on the run's own records."""
+"""Observes the commits inside each worker, so that the checks do not depend on the run's own records.
+
+A commit is the state after a round, which the workers keep in memory and continue from after a fault.
+"""
 
 import base64
 import logging
@@ -92,6 +95,7 @@ class CommitReporter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Report the commit that is attached to ``record``, if there is one."""
         if (commit := getattr(record, "commit", None)) is not None:
+            # ``order[0]`` is the generation. Its first commit holds the restored state, not a new round.
             self._send(commit, restored=commit.order[0] != self._generation)
             self._generation = commit.order[0]
         # A new worker restores a commit of an earlier launch, if any.
@@ -99,6 +103,7 @@ class CommitReporter(logging.Handler):
             self._send(commit, restored=True)
 
     def _send(self, commit: resilience.Commit, *, restored: bool) -> None:
+        # The commit holds this worker's own part, and replicas of other ranks' parts.
         rank = next(rank for rank, part in commit.parts.items() if part.original)
         models = models_of(commit.shared, commit.parts[rank].tensors) if self._models else {}
         self._report(

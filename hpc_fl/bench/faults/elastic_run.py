@@ -67,11 +67,12 @@ class ElasticRun:
         self.timeline = Timeline()
         self.commits: list[Commit] = []
         self.workers: dict[int, Process] = {}
+        # Anonymous shared memory, so that the forked workers see later writes.
         self.hung = mmap.mmap(-1, STORE_HOST)
         self._lab = lab
         self._checked = checked
         self._ticket_file = scratch / "ticket"
-        self._latest: dict[int, Commit] = {}
+        self._latest: dict[int, Commit] = {}  # each process's last commit, by its pid
         self._launches = 0
 
     def __enter__(self) -> Self:
@@ -95,6 +96,7 @@ class ElasticRun:
         ticket = Ticket.read(self._ticket_file)
         for host in range(1, HOSTS + 1):
             options = {"elastic": True, "run_dir": self.folder, "resume": self._launches > 1}
+            # Hosts are numbered from 1, and the ticket's slots from 0.
             self.workers[host] = self.forks.start(
                 host, partial(self._work, host, ticket.environment(host - 1), options)
             )
@@ -116,6 +118,7 @@ class ElasticRun:
         began = time.monotonic()
 
         def together() -> bool:
+            """Return whether every worker has trained a round since ``began``, in one group of all hosts."""
             latest = [self._latest.get(worker.pid) for worker in self.workers.values()]
             new = [
                 commit

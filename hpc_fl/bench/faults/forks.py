@@ -90,7 +90,7 @@ class Forks:
 
     def start(self, host: int, main: Callable[[], int]) -> Process:
         """Run ``main`` in a new process on ``host``. Its result is the exit code."""
-        sys.stdout.flush()
+        sys.stdout.flush()  # The child would otherwise inherit the buffered text, and print it again.
         if pid := os.fork():
             self._running.append(Process(pid, host))
             return self._running[-1]
@@ -146,6 +146,7 @@ class Forks:
         return _living_processes() - self._strangers
 
     def _collect(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for a report. Then note which children have ended, and read all reports."""
         select.select([self._inbox], [], [], seconds)
         for process in self._running:
             pid, status = os.waitpid(process.pid, os.WNOHANG)

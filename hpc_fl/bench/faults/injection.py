@@ -18,6 +18,8 @@ _PAUSED: Final = 0.3
 class Injector:
     """Injects faults into a run that has been launched. Each kind of fault is the method of its name.
 
+    Such a method gets the workers in the order in which the fault hits them, and ``Fault.gap``.
+
     Attributes:
         veteran: A worker that is never killed, so that it shows the growth of a long-lived process.
         injected: The number of faults of each kind so far.
@@ -40,7 +42,7 @@ class Injector:
         """
         run = self._run
         if fault.kind == "kill_rank0" and run.by_rank()[0] is self.veteran:
-            # A worker that wakes up gets the last rank.
+            # The veteran must not be killed, so freeze it first: a worker that wakes up gets the last rank.
             self.inject(Fault("freeze", tuple(range(HOSTS)), fault.phase, fault.gap))
 
         workers = run.by_rank()
@@ -127,6 +129,7 @@ class Injector:
         run = self._run
 
         def paused() -> bool:
+            # Fill the disk at every check, in case the run has freed some space.
             self._disk.fill()
             trained = next(commit for commit in reversed(run.commits) if not commit.restored)
             return time.monotonic() - trained.time > _PAUSED + 3 * gap * run.config.elastic.silence

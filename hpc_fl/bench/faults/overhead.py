@@ -46,6 +46,7 @@ def time_rounds(lab_name: str, strategy: str, turns: int) -> dict[str, float]:
     steps = _TRIAL_STEPS
     with tempfile.TemporaryDirectory() as name:
         warm_up(long_rounds(strategy, 1, 1), Path(name))
+    # Raise the steps until a round is long enough. Aiming 10% higher saves further trials.
     while (seconds := _time_pair(lab, strategy, steps, 1)["plain"]) < _WANTED_SECONDS:
         steps = math.ceil(1.1 * steps * _WANTED_SECONDS / seconds)
 
@@ -79,11 +80,13 @@ class _Side:
 
 
 def _time_pair(lab: NetLab, strategy: str, steps: int, rounds: int) -> dict[str, float]:
+    """Time one elastic and one plain run in alternate rounds. The result is as for :func:`time_rounds`."""
     config = make_config(long_rounds(strategy, steps, ENDLESS))
     with (
         tempfile.TemporaryDirectory() as name,
         ElasticRun(lab, config, Path(name, "elastic"), Path(name)) as run,
     ):
+        # Each run trains its first round alone, and is left suspended.
         run.start()
         elastic = _Side(run.forks, [*run.workers.values(), run.coordinator], RunDir(run.folder).metrics)
         elastic.time_round()

@@ -1,8 +1,9 @@
 """Recomputes a run for a given history of memberships, without any of the recovery code.
 
-Only the rounds themselves are shared with the run. A workload without residuals gives the same result on any
-number of ranks, so one rank computes all of it without interruption. Residuals belong to ranks, so the other
-workloads run on as many threads as the run had ranks.
+Only the rounds themselves are shared with the run. A workload without error-feedback residuals gives the same
+result on any number of ranks, so one rank computes all of it without interruption. Residuals belong to ranks,
+so the other workloads run on as many threads as the run had ranks. A group, or generation, is the set of
+workers between two changes of membership.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,10 +53,12 @@ def segments_of(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]])
             openings = [*(earlier for earlier in openings if earlier.round <= commit.round), commit]
 
     segments = []
+    # A group trains until the next one opens. ``before`` opens the previous group, or is the first's own.
     ends = [*(opening.round for opening in openings[1:]), len(records)]
     for before, opening, end in zip([openings[0], *openings], openings, ends, strict=False):
         recovery = records[opening.round].get("recovery", {}) if opening.round < len(records) else {}
         stayed = opening.members if opening.launch == before.launch else ()  # A new launch reuses the names.
+        # Believe the record only about workers that were in the previous group and have left.
         dropped = set(recovery.get("dropped_residuals", ())).intersection(before.members).difference(stayed)
         segments.append(Segment(opening.members, range(opening.round, end), tuple(dropped)))
     return segments
@@ -68,11 +71,12 @@ def recompute(config: Config, segments: Sequence[Segment]) -> Trajectory:
     if config.exchange.codec.name == "identity":
         return models | _compute(config, state, range(segments[-1].rounds.stop), solo())[0]
 
+    # Each segment starts from the merged states of the previous one's workers, which are kept by name.
     states = {"": state}
     for segment in segments:
         compute = partial(_compute, config, _united(states, segment.dropped), segment.rounds)
         results = run_ranks(len(segment.members), compute, TIME_LIMIT)
-        models |= results[0][0]
+        models |= results[0][0]  # rank 0's trajectory
         states = {name: state for name, (_, state) in zip(segment.members, results, strict=True)}
     return models
 

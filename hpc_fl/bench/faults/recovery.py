@@ -35,6 +35,7 @@ def time_recoveries(lab_name: str, times: int, seed: int, silence: float) -> dic
         with ElasticRun(NetLab.attach(lab_name), config, Path(name, "run"), Path(name)) as run:
             run.launch()
             for _ in range(times):
+                # One kill gives two measurements: the time to the next commit, and the time that is lost.
                 strike = partial(_time_kill, run, rng.choice(run.by_rank()), seconds["kill"])
                 seconds["lost"].append(time_lost(run.forks, run.timeline, strike, rng.random()))
                 run.settle()
@@ -61,6 +62,7 @@ def _time_freeze(run: ElasticRun, victim: Process) -> float:
 
 
 def _time_spare(run: ElasticRun, victim: Process) -> float:
+    """Start a spare, kill ``victim``, and return the seconds from the kill to the spare's first commit."""
     spare = run.join(victim.host, spare=True)
     known = set(map(run.name, run.by_rank()))
     run.forks.pause(_WARM)

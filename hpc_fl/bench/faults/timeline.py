@@ -18,7 +18,7 @@ class Timeline:
     """The times at which a run first completed its rounds. A repeated round is no progress."""
 
     def __init__(self) -> None:
-        self._points: list[tuple[int, float]] = []
+        self._points: list[tuple[int, float]] = []  # (round, time of its completion), ascending
 
     @property
     def round(self) -> int:
@@ -52,18 +52,22 @@ def time_lost(
 ) -> float:
     """Let a run settle, inject a fault, and return the seconds that the run lost.
 
+    The loss is the time of the rounds that follow the fault, less the time of as many median rounds.
+
     Args:
         forks: The run's processes.
         timeline: The run's progress, which the processes' reports or ``poll`` update.
         strike: Injects the fault.
         phase: The moment within a round at which to call ``strike``, from 0 to 1.
-        poll: Called regularly while waiting.
+        poll: Updates ``timeline`` for a run that sends no reports, and is called regularly while waiting. The
+            default, ``bool``, serves as a function that does nothing.
 
     Raises:
         StalledError: If the run makes no progress.
     """
 
     def advance(rounds: int) -> None:
+        """Wait until the run has completed this many more rounds."""
         wanted = timeline.round + rounds
 
         def reached() -> bool:
@@ -73,11 +77,16 @@ def time_lost(
         if not forks.wait(reached, LIMIT):
             raise forks.stalled(f"round {wanted} was not completed within {LIMIT:g} s")
 
+    # The first wait covers the run's start, and brings a stale timeline up to date. Only then are the
+    # undisturbed rounds counted, which give the median time of a round.
     advance(1)
     advance(_ROUNDS_BEFORE)
+
+    # A round has just ended, so this pause leads to the wanted moment within the next one.
     forks.pause(phase * timeline.round_seconds())
-    poll()
-    before = timeline.round
+    poll()  # A further round may have ended during the pause.
+    last_undisturbed_round = timeline.round
+
     strike()
     advance(_ROUNDS_AFTER)
-    return timeline.lost_since(before)
+    return timeline.lost_since(last_undisturbed_round)

@@ -51,7 +51,7 @@ def search(lab_name: str, kills: int, calm: float, seed: int) -> dict[str, list[
         try:
             lost[f"{timeout:g}"] = _lost_per_kill(NetLab.attach(lab_name), timeout, kills, calm, seed)
         except StalledError:
-            if lost:
+            if lost:  # This timeout is too short. If even the longest one fails, that is an error.
                 break
             raise
     return lost
@@ -93,6 +93,7 @@ def _lost_per_kill(lab: NetLab, timeout: float, kills: int, calm: float, seed: i
             forks.pause(_SETTLE)
 
         settle()
+        # Steps before all replicas had joined do not count. From now on, none may be disturbed.
         steps.disturbed = 0
         if forks.wait(lambda: steps.disturbed, calm):
             raise forks.stalled(f"torchft with a timeout of {timeout:g} s failed a step without a fault")
@@ -105,6 +106,7 @@ def _lost_per_kill(lab: NetLab, timeout: float, kills: int, calm: float, seed: i
 
 
 def _serve_lighthouse(timeout: float) -> NoReturn:
+    """Run torchft's lighthouse, the server that forms the quorum of replicas, until it is killed."""
     limit = round(1000 * timeout)
     server = import_module("torchft.coordination").LighthouseServer(
         f"0.0.0.0:{_PORT}", HOSTS // 2, join_timeout_ms=limit, quorum_tick_ms=5, heartbeat_timeout_ms=limit
@@ -140,6 +142,7 @@ class _Trainer:
 
 
 def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
+    """Train as one replica until it is killed, and report each step to the parent process."""
     torchft = import_module("torchft")
     trainer = _Trainer()
     host = socket.gethostname()
@@ -167,6 +170,7 @@ def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
         manager.start_quorum()
         rank = manager.participating_rank()
         replicas = manager.num_participants()
+        # A replica without a rank does not take part in this step, and adds zeros.
         update = trainer.update(range(0) if rank is None else range(rank, PARTIES, replicas))
         manager.allreduce(update, reduce_op=dist.ReduceOp.SUM).wait()
         if committed := manager.should_commit():

@@ -1,4 +1,7 @@
-"""``hpc-fl bench final_loss``: the held-out loss of ``ddp.compress`` against plain DDP, at equal steps."""
+"""``hpc-fl bench final_loss``: the held-out loss of ``ddp.compress`` against plain DDP, at equal steps.
+
+A saving is the factor by which compression shrinks the bytes. The saving None stands for plain DDP.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -117,6 +120,7 @@ def _cases(task: str, savings: Sequence[float], opts: BenchmarkOptions) -> list[
     if opts["where"] not in _WHERE:
         raise ConfigError(f"where: got {opts['where']!r}, expected one of {', '.join(_WHERE)}")
     base = Case(task, 100, (), nodes, is_simulated=opts["where"] == "simulation")
+    # These savings work with any optimiser. Larger ones change its steps, which a simulation cannot do.
     general = [saving for saving in savings if saving <= _MOST_FOR_ANY_OPTIMIZER]
     if base.is_simulated and not (TASKS[task].runs_under_vmap and general == savings):
         raise ConfigError(
@@ -158,6 +162,7 @@ def _stored_or_trained(case: Case, runs: Sequence[Run], folder: str) -> list[Res
         timeout = SECONDS_PER_RUN * len(missing)
         answers = run_worker(train_each, described, folder, where=case.ranks, timeout=timeout)
         trained = [Result(*fields) for fields in answers]
+    # ``trained`` has the results of the missing runs in their order, so it fills the gaps.
     return [result or trained.pop(0) for result in known]
 
 
@@ -177,6 +182,7 @@ def records(
     task = TASKS[case.task]
     seed_target = None
     mean_target = target_of(case.task, saving)
+    # Away from the tuned learning rate, each seed has a loose target, and the mean has none.
     if mean_target and case.percent != 100 and task.tolerance < _OTHER_RATE_TARGET:
         seed_target = _OTHER_RATE_TARGET
         mean_target = None

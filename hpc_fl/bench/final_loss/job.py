@@ -59,6 +59,7 @@ class Job(NamedTuple):
             nn.utils.clip_grad_norm_(self.model.parameters(), self.max_norm)
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
+                # The first step records the peak rate as ``initial_lr``, and the schedule scales that.
                 group["lr"] = group.setdefault("initial_lr", group["lr"]) * self.schedule(done)
             optimizer.step()
 

@@ -42,6 +42,7 @@ def simulate_compression(run: Run, ranks: int) -> Result:
 
 def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None) -> float:
     """Return the held-out loss after a run. Each rank calls ``open_mean`` once, and None averages exactly."""
+    # Each rank's job supplies its batches, but only rank 0's model is trained.
     jobs = []
     for rank in range(ranks):
         torch.manual_seed(run.seed)
@@ -59,6 +60,7 @@ def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None
     def train(transport: Transport) -> None:
         """Rank 0 does the computing of all ranks, and the others only take part in the reduction."""
         torch.set_num_threads(1)
+        # The barriers keep the reduction apart from rank 0's writing and reading of the gradients.
         mean = open_mean(transport) if open_mean else lambda own: own.copy_(gradients.mean(0))
         for done in range(run.steps):
             if transport.rank == 0:
@@ -69,6 +71,7 @@ def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None
             if transport.rank == 0:
                 job.step(done)
 
+    # The node of each thread. An exact mean needs no reduction, and so only one thread.
     hosts = [rank * run.nodes // ranks for rank in range(ranks if open_mean else 1)]
     run_ranks(len(hosts), train, SECONDS_PER_RUN, hosts=hosts)
     with torch.no_grad():
@@ -78,6 +81,7 @@ def simulate(run: Run, ranks: int, open_mean: Callable[[Transport], Mean] | None
 
 def _gradients_of(model: nn.Module, batches: Sequence[Sequence[Tensor]]) -> Tensor:
     """Return the flat gradient of each rank's batch, as (ranks, n)."""
+    # Each rank gets its own view (ranks, *shape) of a parameter, so autograd keeps their gradients apart.
     copies = {
         name: param.detach().expand(len(batches), *param.shape).requires_grad_()
         for name, param in model.named_parameters()

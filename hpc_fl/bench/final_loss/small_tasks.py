@@ -36,7 +36,7 @@ def _batches(
     for _ in range(run.steps):
         rows = torch.randint(n, (size,), generator=random).tensor_split(ranks)[rank]
         if not iid:
-            rows = rows // ranks + n // ranks * rank
+            rows = rows // ranks + n // ranks * rank  # Map the draws into this rank's n / ranks rows.
         yield [column[rows] for column in train]
 
 
@@ -59,7 +59,7 @@ class _Block(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         # Each is (batch, heads, tokens, width / heads).
         query, key, value = self.qkv(self.norm(x)).unflatten(-1, (3, 2, -1)).permute(2, 0, 3, 1, 4)
-        future = torch.full((x.shape[1],) * 2, -1e4).triu(1)
+        future = torch.full((x.shape[1],) * 2, -1e4).triu(1)  # the causal mask (tokens, tokens)
         weights = (query @ key.mT / query.shape[-1] ** 0.5 + future).softmax(-1)
         x = x + self.out((weights @ value).transpose(1, 2).flatten(2))
         change: Tensor = self.mlp(x)
@@ -93,6 +93,7 @@ def _decoder(run: Run, lr: float, rank: int, ranks: int, *, muon: bool = False) 
     model = CrossEntropy(_Decoder(text.symbols))
     optimizers: list[Optimizer]
     if muon:
+        # Muon takes the blocks' matrices, and AdamW whatever is left in ``rest``.
         rest = dict(model.named_parameters())
         hidden = [
             rest.pop(name) for name, param in list(rest.items()) if "blocks" in name and param.ndim == 2
@@ -101,6 +102,7 @@ def _decoder(run: Run, lr: float, rank: int, ranks: int, *, muon: bool = False) 
     else:
         optimizers = [AdamW(model.parameters(), lr, fused=True)]
     rows = text.training_rows
+    # The target of each character is the next one.
     batches = _batches((rows[:, :-1], rows[:, 1:]), 16, run, rank, ranks)
     return Job(model, optimizers, _schedule(run), batches, text.evaluation("held_out"), max_norm=1.0)
 
@@ -131,7 +133,7 @@ def _images_by_label(folder: str) -> Columns:
 
 def _locate_images(options: Mapping[str, str]) -> list[str]:
     folder = str(Path(options["fashion"]).resolve())
-    _images(folder)
+    _images(folder)  # Fail now if the files are missing.
     return [folder]
 
 

@@ -27,6 +27,7 @@ CODECS: Final[Mapping[str, Codec]] = {
 
 def _cnn(run: Run, lr: float, rank: int, ranks: int) -> Job:
     data = digits()
+    # A rank trains on every ``ranks``-th row, and has the whole test split.
     (x, y), held_out = (
         [torch.from_numpy(column) for column in split.rows(np.arange(first, len(split), stride))]
         for split, first, stride in ((data.train, rank, ranks), (data.test, 0, 1))

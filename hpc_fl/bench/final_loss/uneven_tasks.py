@@ -45,9 +45,8 @@ def _series() -> Columns:
 class _UnscaledInputs(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.layers = nn.Sequential(
-            first := nn.Linear(_COLUMNS, 48), nn.ReLU(), nn.Linear(48, 32), nn.ReLU(), nn.Linear(32, 1)
-        )
+        first = nn.Linear(_COLUMNS, 48)
+        self.layers = nn.Sequential(first, nn.ReLU(), nn.Linear(48, 32), nn.ReLU(), nn.Linear(32, 1))
         first.weight.data /= 30  # about the root mean square of the columns
 
     def forward(self, x: Tensor, y: Tensor) -> Tensor:
@@ -73,6 +72,7 @@ class _HashGrid(nn.Module):
         self.head = nn.Sequential(nn.Linear(2 * len(_CELLS), 32), nn.ReLU(), nn.Linear(32, 1))
 
     def forward(self, rows: Tensor, weights: Tensor, value: Tensor) -> Tensor:
+        # Interpolate between the four corners of each level's cell: (points, levels, 2).
         features = (functional.embedding(rows, self.table) * weights[..., None]).sum(-2)
         return functional.mse_loss(self.head(features.flatten(-2)), value)
 
@@ -82,10 +82,16 @@ def _image() -> Columns:
     """Return the table rows of each point's corners (points, levels, 4), their weights and a wavy image."""
     random = torch.Generator().manual_seed(0)
     points = torch.rand(_ROWS, 2, generator=random)
+
+    # Each point in units of each level's cells (points, levels, 1, 2), and the four corners of its cell.
     places = points[:, None, None] * torch.tensor(_CELLS)[:, None, None]
     corners = places.long() + torch.tensor([[0, 0], [0, 1], [1, 0], [1, 1]])
+
+    # Hash each corner to a row. Every level has its own section of the table.
     rows = (corners[..., 0] ^ corners[..., 1] * _HASH_PRIME) % _TABLE_ROWS
     rows += _TABLE_ROWS * torch.arange(len(_CELLS))[:, None]
+
+    # The image is a mean of 12 plane waves. The weights are those of bilinear interpolation.
     value = (9 * points @ torch.randn(2, 12, generator=random)).sin().mean(1, keepdim=True)
     return rows, (1 - (places - corners).abs()).prod(-1), value
 

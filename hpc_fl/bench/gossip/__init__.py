@@ -110,6 +110,7 @@ def _lab(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     times = opts.number("times")
     warmup = opts.number("warmup")
     series = Series(opts.number("n", 8), schemes, present, times, warmup, wire=True, cases=cases.__name__)
+    # This loop has one pass. ``track`` only announces it.
     for _ in track({"lab: exchanges with neighbours": series}):
         with NetLab(opts.number("hosts", 2), opts["rate"]) as lab:
             timings = timings_of(series, lab)

@@ -40,7 +40,7 @@ def _mixing(
         schedule = Schedule(graph(transport.size))
         round_ = 0
         instance = mixer(transport, ledger, _placement(transport.size), *codec)
-        instance.agree(torch.zeros(n))
+        instance.agree(torch.zeros(n))  # the initial model that all parties share
         rows: dict[int, Tensor] = {}  # Cache the views, as a real run reuses its rows.
 
         def mix(buffer: Tensor) -> None:
@@ -75,7 +75,7 @@ def sent(graph: Graph, codec: Codec = Identity()) -> Callable[[int, int], float]
 @contextmanager
 def _asynchronous(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
     """Open a pairwise average that each even rank requests and its partner's background thread serves."""
-    peer = transport.rank ^ 1
+    peer = transport.rank ^ 1  # Ranks 0 and 1 are a pair, 2 and 3, and so on.
     averager = PairwiseAverager(transport, ledger, torch.zeros(n), neighbours=(peer,))
 
     def average(_: Tensor) -> None:

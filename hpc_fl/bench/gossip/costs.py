@@ -54,6 +54,7 @@ def measure_exchange(n: int, times: int) -> dict[str, Any]:
         rows = torch.zeros(_RING, n)
         updates = torch.randn(_RING, n)
         matrix = Schedule(ring(_RING)).matrix(0)
+        # ``rows`` holds a model for each party. An untimed update before each round gives them news to send.
         mix = partial(_processor_time, lambda: mixer.mix(rows, matrix, 0), lambda: rows.add_(updates))
         out = torch.empty(n)
         add = partial(_processor_time, lambda: torch.add(rows[0], updates[0], out=out))
@@ -69,6 +70,7 @@ def measure_top_k(n: int, times: int) -> list[dict[str, Any]]:
         matrix = Schedule(ring(_RING)).matrix(0)
 
         def timer(codec: Codec) -> Callable[[], float]:
+            """Return a function that gives one party's processor time, averaged over three rounds."""
             mixer = LookaheadMixer(transport, Ledger(), (range(_RING),), codec, rotates=codec.selects)
             mixer.agree(torch.zeros(n))
             rows = torch.zeros(_RING, n)
@@ -96,6 +98,7 @@ def measure_estimate(n: int, times: int) -> dict[str, Any]:
         rows = torch.zeros(1, n)
         update = torch.randn(n)
         matrix = Schedule(ring(ranks)).matrix(0)
+        # Evaluation uses this compressed estimate of the parties' mean model, in place of a dense allreduce.
         estimate = MeanEstimate(transport, Ledger(), compressed=n, exact=slice(n, None))
         estimate.restart(torch.zeros(n), torch.zeros(n))
         term = torch.zeros(n)
@@ -130,6 +133,7 @@ def measure_placement(times: int) -> dict[str, Any]:
     with worker(threads=1) as (transport, folder), ExitStack() as sessions:
 
         def rounds(name: str, placement: Any) -> Callable[[], float]:
+            """Open a session with this placement of parties on ranks, and return a timer of its rounds."""
             session = sessions.enter_context(
                 closing(Session(config, transport, run_dir=folder / name, placement=placement))
             )

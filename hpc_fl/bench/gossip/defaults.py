@@ -92,6 +92,7 @@ class Case(NamedTuple):
         if self.graph == ALONE:  # A graph must be connected, so a neighbour moves a party by next to nothing.
             return {"topology": "ring", "gossip": {"radius": 1e-12}}
         topology = {} if self.graph == ALLREDUCE else {"topology": self.graph}
+        # Top-k of all elements loses nothing, but selects the lookahead mixer, whose gain _train sets.
         if self.codec in GAINS:
             return topology | {"codec": {"name": "topk", "ratio": 1.0}, "gossip": {"method": "lookahead"}}
         return topology | ({} if self.codec == DENSE else {"codec": CODECS[self.codec]})
@@ -212,6 +213,7 @@ def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
     names = ("global model",) if case.graph == ALLREDUCE else ("mean model", "own models")
 
     records = []
+    # Under allreduce there is only one name, so the own models, which equal the global one, are skipped.
     for name, accuracy, baseline in zip(names, measured, dense, strict=False):
         lost = "" if case.codec == DENSE else f", loses {baseline - accuracy:.1f} points"
         allowed = "" if target is None else f" of {target:g}"

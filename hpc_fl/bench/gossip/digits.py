@@ -75,6 +75,7 @@ CASES: Final[Mapping[str, Comparison]] = {
 
 def records_of(cases: Sequence[str], runs: Runs, jobs: int) -> Iterator[list[Record]]:
     """Train the cases and their baselines, ``jobs`` runs at a time, and yield a record per comparison."""
+    # Each case after its baseline, if it has one, and none twice.
     needed = dict.fromkeys(other for name in cases for other in (CASES[name].baseline, name) if other)
     results: dict[str, list[dict[str, Any]]] = {}
     for name, by_seed in _run(list(needed), runs, jobs):

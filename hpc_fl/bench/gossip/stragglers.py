@@ -134,12 +134,13 @@ class Setting:
         """Return the time of the run's first ``rounds`` if only its sleeps took any, without overlap."""
         name = METHODS[run.method].get("exchange", {}).get("topology", "complete")
         schedule = topology.Schedule(getattr(topology, name)(self.parties))
+        # ``waits.members`` has a row for each rank, with the ranks that it needs in a round.
         waits = Waits([edges_of(schedule, round_) for round_ in range(schedule.period or 1)])
         ends = np.zeros(self.parties)
         for round_, sleep in enumerate(self.sleeps(run.seed)[:rounds]):
             # A rank's round ends when the slowest of the ranks that it waits for has slept.
             ends = (ends + sleep)[waits.members(round_, self.parties)].max(1)
-            if (round_ + 1) % EVALUATE_EVERY == 0:
+            if (round_ + 1) % EVALUATE_EVERY == 0:  # An evaluation makes all ranks wait for each other.
                 ends[:] = ends.max()
         return float(ends.max())
 
@@ -162,7 +163,8 @@ class _Race(Callback):
         return module
 
     def _step(self) -> None:
-        if self._has_begun:
+        """Count a forward pass of training, and sleep if it is the last one of a round."""
+        if self._has_begun:  # Trial passes before the first round do not count.
             self._steps += 1
         rounds, rest = divmod(self._steps, MODELS["mlp"][1]["steps"])
         if not rest and 0 < rounds <= len(self._sleeps):
@@ -231,6 +233,7 @@ def tuned_runs(
                 ).tolist(),
             )
 
+        # With an infinite goal, dense FedAvg trains all rounds. Its final accuracy sets each seed's goal.
         finals = best(DENSE, dict.fromkeys(seeds, inf))
         goals = {run.seed: reached.accuracy - MARGIN for run, reached in finals.items()}
         tuned = [run for name in methods for run in best(name, goals)]
@@ -280,6 +283,7 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
         return np.asarray(totals / sum(end.rounds for end in runs.values()))
 
     for name, runs in by_method.items():
+        # The time to the goal. A run that ended short of it fails the target, however fast it was.
         first = next(iter(runs))
         is_gossip = "topology" in METHODS[name].get("exchange", {})
         title = f"{first.partition}, {name} at rate {first.rate:g}"
@@ -303,6 +307,7 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
         if _is_plain_gossip(name):
             gossip, gossip_least = per_round(name).tolist()
             fedavg, fedavg_least = per_round(ONE_BIT).tolist()
+            # The ratio that the sleeps alone would give, with free computation and communication.
             limit = gossip_least / fedavg_least
             target = _OF_LIMIT * limit if has_targets else None
             yield Record.of(

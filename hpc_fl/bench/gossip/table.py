@@ -37,6 +37,7 @@ def records_of(seeds: Sequence[int], parties: int, rounds: int) -> Iterator[list
     say(f"table: {len(CASES) * len(seeds)} runs on {parties} ranks")
     with tempfile.TemporaryDirectory() as folder:
         measured = run_worker(measure, seeds, parties, rounds, folder, where=parties)
+    # Each row has the mean model's accuracy, the own models' accuracy, and a party's bytes in a round.
     accuracies = {case: Accuracy(*row[:2]) for case, row in zip(CASES, measured, strict=True)}
     sent = {case: row[2] for case, row in zip(CASES, measured, strict=True)}
 

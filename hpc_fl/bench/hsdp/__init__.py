@@ -67,6 +67,7 @@ def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     """Train with and without compression for each seed, and without it at other rates for the first seed."""
     seeds = opts.numbers("seeds", 0)
     percents = opts.numbers("lr")
+    # For each optimiser: the plain runs, the compressed runs, and plain runs at other learning rates.
     plans = {
         base.optimizer: (
             [replace(base, seed=seed) for seed in seeds],
@@ -96,6 +97,7 @@ def _loss_records(
     least = loss[plain[0]]
     mean = fmean(loss[run] for run in plain)
     records = [record(PLAIN, mean, "a unigram model", unigram, _UNIGRAM_TARGET)]
+    # Check the tuning: at any other learning rate, plain HSDP must not end lower than at the tuned one.
     for trial in other_rates:
         verdict = {"better": "higher", "holds": not loss[trial] < least}  # A run that diverges is no better.
         records.append(

@@ -78,6 +78,7 @@ def sharded_llama(run: Run, mesh: DeviceMesh) -> tuple[CrossEntropy, Any]:
     )
     torch.manual_seed(run.seed)
     llama = transformers.LlamaForCausalLM(config)
+    # The hook's result replaces the output, so the loss gets bare logits.
     llama.register_forward_hook(lambda _module, _inputs, output: output.logits)
     model = CrossEntropy(llama)
     policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if run.exchange == BF16 else None)
@@ -89,6 +90,7 @@ def sharded_llama(run: Run, mesh: DeviceMesh) -> tuple[CrossEntropy, Any]:
 def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
     """Return this rank's job on a mesh of replicas x shards, and its compression (collective)."""
     text = text_of(run.source)
+    # On the 2-D mesh, FSDP2 averages over the replicas. On the 1-D one, only ``compress`` does, if anything.
     model, llama = sharded_llama(run, mesh["shards"] if run.exchange in (ONE_D, NO_EXCHANGE) else mesh)
     optimizers = _optimizers(run, llama, mesh["shards"])
     state = None
@@ -118,6 +120,7 @@ def _optimizers(run: Run, llama: Any, shards: DeviceMesh) -> list[Optimizer]:
 
 def _gathered_muon(shards: DeviceMesh, matrices: Sequence[Any], **options: Any) -> Optimizer:
     """Return torch's Muon on whole copies of the matrices, which the ranks of a host divide among them."""
+    # Matrix i is stepped by the host's rank i % ranks, which then sends every rank its shard.
     wholes = [matrix.detach().full_tensor() for matrix in matrices]
 
     def gather(*_: object) -> None:

@@ -61,7 +61,9 @@ def costs(runs: Sequence[Mapping[str, Any]]) -> list[Cost]:
     """Return the cost of a step of each run, on virtual hosts. The runs take turns (collective)."""
     with _mesh() as (transport, mesh):
         jobs, states = zip(*(build(Run(**fields), mesh) for fields in runs), strict=True)
+        # Zipping the generators makes the runs take one step each in turn.
         turns = np.array(list(zip(*map(_measured_steps, jobs), strict=True)))  # (step, run, seconds or bytes)
+        # Keep the slowest rank's time and the busier host's bytes.
         transport.allreduce(turns.reshape(-1), "max")
         for state in filter(None, states):
             state.close()

@@ -73,18 +73,20 @@ def _compare_with_stream(
     for backend in machine.backends.values():
         backend.check()
 
+    # The first timings are those of the streams, which are plain passes that measure the memory's bandwidth.
     bases = dict(zip(streams, seconds, strict=False))
     data = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind
     records = []
     for (isa, operation), took in zip(operations, seconds[len(streams) :], strict=True):
         name = next(iter(streams)) if gpu else operation.stream_name
-        reachable = streams[name][1] / bases[name]
-        floor = operation.floor * n
+        reachable = streams[name][1] / bases[name]  # the stream's bytes per second
+        floor = operation.floor * n  # the fewest bytes that any implementation must move
         fields = {"bytes": round(floor), "bandwidth": round(floor) / took}
         fields["share"] = fields["bandwidth"] / reachable
         if gpu:
             baseline = f"floor by {name}"
             baseline_seconds = floor / reachable
+            # A share of the bandwidth is the inverse of a ratio of times. None stays None.
             target = operation.roofline_target and 1 / operation.roofline_target
         else:
             baseline = name

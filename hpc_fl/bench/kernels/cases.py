@@ -193,6 +193,7 @@ def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) 
         speedup = 12.0
     return Operation(
         name=f"top-k {share * 100:g}%{' hinted' if speculative else ''}",
+        # Two reads and a write of float32, one more read without a hint, and each chosen index and value.
         floor=(12 if speculative else 16) + 8 * share,
         ours=lambda: backend.add_topk(update.g, update.e, update.g, indices, values, hint),
         peer=peer,
@@ -222,7 +223,7 @@ def sign(update: Update, backend: Backend) -> Operation:
 
     return Operation(
         name="1-bit",
-        floor=12.125,
+        floor=12.125,  # two reads and a write of float32, and one bit
         ours=lambda: backend.add_sign(update.g, update.e, scales, update.g, bounds, bits, new_scales),
         peer=peer,
         peer_name="torch + packbits path",
@@ -297,6 +298,7 @@ def chunks(update: Update, backend: Backend) -> Operation:
 
     def encode() -> None:
         backend.add_chunks(update.g, update.e, update.g, *form, codes, scales, steps)
+        # ``steps`` holds 1 + the high bits of each gap between chosen indices, which are coded in unary.
         backend.encode_mask(steps.cumsum(dtype="int32") - 1, unary)
 
     def peer() -> object:

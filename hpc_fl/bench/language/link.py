@@ -42,6 +42,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         title = f"{name}, {opts['rate']}: time computing"
         share = 100 * results["share"]
         fields = {"n": _N, "ranks": PARTIES, "bytes": round(results["bytes"])}
+        # Horovod is shown for comparison, and has no target.
         if _LINKS[name] is None:
             yield [
                 Record.of(title, share, "wanted", _COMPUTE_TARGET, None, unit="%", better="higher", **fields)
@@ -76,17 +77,19 @@ def computing(n: int, options: dict[str, Any] | None) -> dict[str, float]:
         outer = DiLoCo(flat, transport, **{**options, "codec": codec}, ledger=ledger)
 
         def step() -> None:
+            # A cheap stand-in for an optimiser's step: change one part of the parameters, in turn.
             place = outer.steps % _PARTS
             flat.params[place * len(part) : (place + 1) * len(part)] += part
             outer.step()
 
-        _compute_fraction(outer.every, step)
+        _compute_fraction(outer.every, step)  # the untimed round
         before = ledger.total
         share = _compute_fraction(outer.every, step)
         return {"share": share, "bytes": ledger.total - before}
 
 
 def _compute_fraction(steps: int, exchange: Callable[[], object]) -> float:
+    """Alternate a sleep, which stands for computing, with ``exchange``, and return the sleeps' share."""
     began = time.perf_counter()
     for _ in range(steps):
         time.sleep(STEP_SECONDS)

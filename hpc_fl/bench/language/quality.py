@@ -27,6 +27,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         sent = results[0]["bytes"]
         bits = fmean(result["bits"] for result in results)
         if name == BASELINE:
+            # The baseline runs as one party, so count the bytes that an allreduce in every step would send.
             reached[name] = STEPS * dense_bytes(results[0]["parameters"], PARTIES), bits
             continue
         reached[name] = sent, bits

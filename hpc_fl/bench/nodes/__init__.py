@@ -1,4 +1,8 @@
-"""``hpc-fl bench nodes``: the bytes, time and loss of two levels, and the loss of bounded top-k."""
+"""``hpc-fl bench nodes``: the bytes, time and loss of two levels, and the loss of bounded top-k.
+
+In two levels, the ranks of a node first sum their buffers exactly, and only the exchange between nodes is
+compressed. In one level, every rank compresses its own buffer.
+"""
 
 from collections.abc import Iterator
 from dataclasses import asdict, replace
@@ -98,10 +102,12 @@ def _levels(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         dense = loss(plain)
         fields = {"unit": TASKS[task].unit, "ranks": _RANKS}
         for method in track({f"{task}, {method}": method for method in methods}):
+            # A method is a codec's name, or the factor by which ddp.compress is to shrink the bytes.
             saving = None if method in CODECS else float(method)
             chosen = replace(plain, saving=saving, codec="" if saving else method)
             one_level, two_levels = (loss(replace(chosen, levels=levels)) for levels in (1, 2))
-            title = f"{task}, {f'1/{method}' if saving else method}: two levels"
+            method_label = f"1/{method}" if saving else method
+            title = f"{task}, {method_label}: two levels"
             target = target_of(task, saving) if saving else None
             yield [
                 Record.of(title, two_levels, _ONE_LEVEL, one_level, _LOSS_TARGET, **fields),

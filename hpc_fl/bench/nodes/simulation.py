@@ -24,7 +24,10 @@ def _mean_by(sum_by: str, transport: Transport) -> simulation.Mean:
 
 
 def _mean_of_selections(transport: Transport, kept: dict[str, Tensor], x: Tensor) -> None:
-    """Average the selections densely, with the state ``kept``. P^2 sparse messages would take far longer."""
+    """Replace ``x`` by the mean of all ranks' top-k selections, and update the residual in ``kept``.
+
+    The selections are summed by a dense allreduce, because P^2 sparse messages would take far longer.
+    """
     payload, new = CODECS["topk"].encode_keeping(x, kept or None, torch.empty_like(x))
     kept |= new
     CODECS["topk"].decode(payload, x)

@@ -26,6 +26,7 @@ DRAWS: Final = "0-99"
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Train the selected rows and draws, and yield their records."""
+    # By default all rows and draws run. If either option is given, the other one defaults to nothing.
     selects_runs = "rows" in options or "draws" in options
     opts = BenchmarkOptions(
         "panel",

@@ -1,4 +1,8 @@
-"""The panel's draws: counts the runs that a codec harms, and compares the counts with the last release's."""
+"""The panel's draws: counts the runs that a codec harms, and compares the counts with the last release's.
+
+A draw is a training setup that is chosen at random from a seed. Against its dense run, a compressed run is
+healthy if it is as good, poor if it is clearly worse, and ruined if it is so much worse that it must warn.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

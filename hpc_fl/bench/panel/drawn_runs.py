@@ -1,4 +1,7 @@
-"""Trains a draw through :func:`hpc_fl.train`, with ranks as threads, and scores its last rounds."""
+"""Trains a draw through :func:`hpc_fl.train`, with ranks as threads, and scores its last rounds.
+
+A draw is a training setup that is chosen at random from a seed.
+"""
 
 import logging
 import tempfile

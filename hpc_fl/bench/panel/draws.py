@@ -106,6 +106,7 @@ def _text(rng: np.random.Generator, _: Path) -> Samples:
     """Return windows of Python's documentation, with the character that follows each."""
     contexts, following = _some_rows(_cached_text(length=_CONTEXT), rng)
     windows = np.column_stack([contexts, following[:, -1]])
+    # Renumber the characters that occur as 0, 1, 2 and so on, which keeps the embedding small.
     ids = np.unique(windows, return_inverse=True)[1].reshape(windows.shape)
     return Samples(ids[:, :-1], ids[:, -1])
 

@@ -93,7 +93,11 @@ def compare_scores(
 
 
 def check_warnings(title: str, runs: Sequence[Run], dense: Sequence[Run], *, by_accuracy: bool) -> Record:
-    """Compare runs with their dense ones. Only a missing warning or a false one fails."""
+    """Compare runs with their dense ones. Only a missing warning or a false one fails.
+
+    A ruined run, which is far worse than its dense one, must have warned. A healthy run, which is as good as
+    its dense one, must not have warned of noise.
+    """
     missing = 0
     false = 0
     for run, reference in zip(runs, dense, strict=True):

@@ -93,6 +93,7 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
 
     seconds = dict(zip(SCHEDULES, others, strict=True))
     fields = {"n": sum(p.numel() for p in module.parameters()), "threads": stages}
+    # The share of a step in which an ideal pipeline's stages wait, while it fills and drains.
     bubble_share = (stages - 1) / (microbatches + stages - 1)
     return [
         *(
@@ -138,6 +139,7 @@ def _partitioning(_: BenchmarkOptions) -> list[Record]:
 
 def _torch(opts: BenchmarkOptions) -> list[Record]:
     """Time a step against ``torch.distributed.pipelining``, alternating between fresh processes."""
+    # The first of these numbers is that of the stages.
     numbers = _numbers(opts)
     results = dict[str, list[float]]()
     for _ in range(_TURNS):

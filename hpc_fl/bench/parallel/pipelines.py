@@ -63,6 +63,7 @@ def allocated(work: Callable[[], Any]) -> int:
         work()
     assert profiler.profiler is not None
     events = [event for event in profiler.profiler.kineto_results.events() if event.name() == "[memory]"]
+    # A release has a negative size, so the running sum is the memory in use.
     changes = (event.nbytes() for event in sorted(events, key=lambda event: event.start_ns()))
     return max(accumulate(changes), default=0)
 
@@ -119,10 +120,12 @@ def exchange(elements: int, times: int) -> list[float]:
 
     with worker() as (world, _):
         stage = world.rank % 2
+        # The two ranks that hold the same stage, one of each party, reduce together.
         collective = ALGORITHMS["ring"](world.split(stage, world.rank), Ledger())
         buffer = torch.ones(elements)
 
         def take_turns(*turns: tuple[int, ...]) -> float:
+            """Return the seconds of all turns. A turn lists the stages that reduce at the same time."""
             world.barrier()
             begin = time.perf_counter()
             for stages in turns:

@@ -47,7 +47,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     settings = {key: options.pop(key) for key in keys}
     if "sweep" not in chosen and (unused := [*settings, *(options.keys() & {"config"})]):
         raise ConfigError(f"{unused[0]}: has no effect on case={','.join(chosen)}; use case=sweep")
-    BenchmarkOptions("scaling", options, accepted)
+    BenchmarkOptions("scaling", options, accepted)  # Raises for an option that no chosen case accepts.
+
+    # Without the cases ranks and replay, figure= is another name for the sweep's option plot=.
     if options.get("figure") and not _PLOTTED_TOGETHER & set(chosen):
         if "sweep" not in chosen:
             raise ConfigError("figure: only the cases sweep, ranks and replay draw one; remove it")

@@ -44,7 +44,7 @@ def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     for _ in track({f"{fits:,} elements, {_WHOLE}": fits}):
         results = run_worker(measure, _WHOLE, fits, 3, where=2)
         title = f"{fits:,} elements, {_WHOLE}: memory of both ranks"
-        allowed = _MEMORY_TARGET * fits / n
+        allowed = _MEMORY_TARGET * fits / n  # The target shrinks with the buffer.
         yield [Record.at_most(title, results["together"] / _GIB, allowed, "GiB", n=fits, ranks=2)]
 
     for name in track({f"{table_n:,} elements, {name}": name for name in schemes}):

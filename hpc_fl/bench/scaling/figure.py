@@ -30,6 +30,7 @@ _PANELS: Final = {
 def draw(records: Sequence[Record], path: Path) -> None:
     """Plot each recorded quantity against the ranks. Raises ConfigError if the file cannot be written."""
     records = [record for record in records if record.seconds]  # A single node has no link.
+    # A record's case reads "scheme: quantity; method". Only the quantities that occur get a panel.
     panels = {
         key: title for key, title in _PANELS.items() if any(f": {key};" in record.case for record in records)
     }
@@ -51,6 +52,7 @@ def draw(records: Sequence[Record], path: Path) -> None:
             axis.set_xscale("log", base=2)
             axis.xaxis.set_major_formatter("{x:g}")
 
+        # Empty lines serve as the legend's entries: a colour for each scheme, and a style for each method.
         keys = [axes[0].plot([], [], color=colour, label=name)[0] for name, colour in _COLOURS.items()]
         keys += [
             axes[0].plot([], [], color=canvas.INK, label=how, **style)[0] for how, style in _STYLES.items()
@@ -65,6 +67,7 @@ def _draw_lines(axis: canvas.Axes, name: str, quantity: str, records: Sequence[R
     values = [record.seconds for record in records]
     lines = {"measured" if name == TORCH else "simulated": values}
     if quantity == NETWORK:
+        # Such a record holds the prediction as its value, and SimGrid's time as its baseline.
         lines = {"simulated": [record.yardstick_seconds or 0.0 for record in records], "predicted": values}
     for how, line in lines.items():
         axis.plot(

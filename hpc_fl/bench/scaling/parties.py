@@ -35,10 +35,10 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     few = results[cohort]
     title = f"{parties:,} parties, cohort of {cohort:,}"
     fields = {"n": many["n"], "ranks": _RANKS}
-    unseen = (many["memory"] - few["memory"]) / 1e9
+    extra_gb = (many["memory"] - few["memory"]) / 1e9
     yield [
         Record.at_most(f"{title}: sampling and bookkeeping of a round", many["own"], _SECONDS, "s", **fields),
-        Record.at_most(f"{title}: memory of all ranks for the others", unseen, _GIGABYTES, "GB", **fields),
+        Record.at_most(f"{title}: memory of all ranks for the others", extra_gb, _GIGABYTES, "GB", **fields),
     ]
     for what, unit in (("memory", "GB"), ("round", "s"), ("start", "s")):
         scale = 1e9 if unit == "GB" else 1.0
@@ -82,6 +82,7 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
             phases = spans.take()
             federation.report(*done, None)
             whole = time.perf_counter() - before
+            # The round's time, and the part of it that lies outside all timed phases.
             taken.append((whole, whole - sum(phases.values())))
         slowest = np.array([start, *(median(column) for column in zip(*taken, strict=True))])
         transport.allreduce(slowest, "max")

@@ -20,6 +20,8 @@ def simulated_peers(ranks: int, per_node: int, across: Transport | None = None) 
 
 
 class _Peers:
+    """Stands in for a transport, and sends nothing. Each call acts as if all ranks had made it alike."""
+
     name = "simulated peers"
     concurrent = True
     rank = 0
@@ -46,10 +48,13 @@ class _Peers:
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         sent = host_array(send).reshape(-1)
         rows = host_array(recv).reshape(self.size, -1)
+        # One exception: when the ranks gather their nodes, each answers with its own. That call is recognised
+        # by rank 0's message, a single int64 zero.
         names_node = sent.dtype == np.int64 and sent.tolist() == [0] and self.size > self.local_size > 1
         rows[:] = np.arange(self.size)[:, None] // self.local_size if names_node else sent
 
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
+        # Every peer sends rank 0 the first part of its buffer, which equals rank 0's own.
         host_array(recv).reshape(self.size, -1)[:] = host_array(send).reshape(self.size, -1)[0]
 
     def allreduce(self, buf: Buffer, op: str = "sum") -> None:
@@ -74,6 +79,8 @@ class _Peers:
 
 @dataclass
 class _Reply:
+    """A pending receive, which takes the oldest of ``messages``. ``target`` is None once it has completed."""
+
     messages: deque[NDArray[np.uint8]]
     target: NDArray[np.uint8] | None
 

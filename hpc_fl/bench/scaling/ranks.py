@@ -85,12 +85,15 @@ def resources(counts: list[int]) -> list[dict[str, float]]:
 
 
 def _resources(ranks: int) -> dict[str, float]:
+    """Run ``ranks`` ranks as threads, and return the threads and open files that each adds to the process."""
+
     def in_use() -> list[int]:
         return [len(os.listdir(f"/proc/self/{kind}")) for kind in ("task", "fd")]  # noqa: PTH208
 
     store = HashStore()
     before = in_use()
     during = list[int]()
+    # The barrier's action counts once, at a moment when all ranks have everything open.
     all_there = threading.Barrier(ranks, lambda: during.extend(in_use()), _SECONDS)
 
     def work(rank: int) -> None:

@@ -84,6 +84,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 def simulate(program: Path, trace: Trace, link: Link) -> float:
     """Return the seconds of ``trace`` on nodes that each have one ``link`` to a switch without a limit."""
     calls, hosts, platform = (program.with_name(name) for name in ("trace.txt", "hosts.txt", "platform.xml"))
+    # replay.c reads a line for each call: its fields, and whether its group's ranks exchange in pairs.
     in_pairs = {group: int(trace.swaps_in_pairs(group)) for group in {event.group for event in trace.events}}
     lines = (" ".join(map(str, (*event, in_pairs[event.group]))) for event in trace.events)
     calls.write_text("\n".join(lines))

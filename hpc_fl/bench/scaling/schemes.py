@@ -52,7 +52,7 @@ SCHEMES: Final = {
 def rank_counts(opts: BenchmarkOptions) -> list[int]:
     """Return the option ``ranks``, which must give every rank an equal part of the buffer."""
     counts = opts.numbers("ranks", 4)
-    if not counts or any(count & (count - 1) for count in counts):
+    if not counts or any(count & (count - 1) for count in counts):  # A power of two has a single bit.
         raise ConfigError(f"ranks: got {opts['ranks']!r}, expected powers of two")
     return sorted(counts)
 
@@ -61,7 +61,8 @@ def buffer_size(opts: BenchmarkOptions) -> int:
     """Return the option ``n``, rounded up until all ranks' parts are equal, as rank 0 stands for them all."""
     given = opts.number("n", 8)
     unit = _ALIGNMENT * max(rank_counts(opts))
-    if (n := -(-given // unit) * unit) != given:
+    n = -(-given // unit) * unit
+    if n != given:
         say(f"n: {given:,} is rounded up to {n:,}, which gives all ranks equal parts")
     return n
 
@@ -85,6 +86,7 @@ def record_exchange(name: str, ranks: int, n: int) -> Trace:
     nodes = [rank // trace.per_node for rank in range(ranks)]
 
     def work(transport: Transport, thread: int = 0) -> None:
+        """Exchange twice, so that the second call has no set-up. Only thread 0, which is rank 0, records."""
         generator = torch.Generator().manual_seed(thread)
         with _open(name, transport if thread else recording(transport, trace), nodes) as exchange:
             x = torch.randn(n, generator=generator)

@@ -82,6 +82,7 @@ class Trace:
         """
         size = self.size_of(group)[0]
         events = [event for event in self.events if event.group == group]
+        # These would be rank 0's sources in a ring. Any other sources mean an exchange in pairs.
         opposite = sorted(-event.peer % size for event in events if event.call == "isend")
         return opposite != sorted(event.peer for event in events if event.call == "irecv")
 
@@ -91,11 +92,15 @@ class Trace:
         return sum(event.nbytes * self._crossings(event) for event in self.events)
 
     def _crossings(self, event: Event) -> int:
+        """Return how many copies of an event's bytes leave a node, if all of its ranks make the same call."""
         size, local = self.size_of(event.group)
-        if size == local:
+        if size == local:  # The whole group is on one node.
             return 0
-        if event.call == "isend":  # Each rank of the node sends to the rank at the same distance.
+        if event.call == "isend":
+            # Each rank of the node sends to the rank at the same distance d. Of a group's ``local`` ranks on
+            # the node, min(d, local) then reach another node, and the node holds per_node / local groups.
             return min(event.peer, size - event.peer, local) * self.per_node // local
+        # A rank's copies: one for each remote rank, or about two buffers in a ring allreduce.
         copies = {"allgather": size - local, "alltoall": size - local, "allreduce": 2, "broadcast": 1}
         return self.per_node * copies.get(event.call, 0)
 

@@ -63,6 +63,7 @@ def config_for(ranks: int, samples: int, codec: str) -> dict[str, Any]:
 def measure(samples: int, turns: int, codecs: list[str]) -> dict[str, Any]:
     """Return (round, baseline) seconds for each codec, on the slower rank. Both ranks must call this."""
     with worker(threads=1) as (world, folder), closing(world.split(world.rank)) as solo:
+        # ``solo`` is a transport of this rank only. Its session runs on one rank, or on both independently.
         solo_session = _session(solo, samples, codecs[0], folder / "alone")
         alone = _timed(world, solo_session, takes_part=world.rank == 0)
         independent = _timed(world, solo_session, takes_part=True)

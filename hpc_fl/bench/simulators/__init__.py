@@ -69,6 +69,7 @@ def _time_recipe(lab: NetLab, pythons: Mapping[str, str], opts: BenchmarkOptions
     cores = available_cores()
     data = str(Path(opts["data"]).absolute())
     rounds = opts.number("rounds", 5) if opts["rounds"] else MNIST.rounds
+    # A layout is (worker processes, threads of each), and a setting is a framework's name and a layout.
     layouts = {"one": (1, 1), "threads": (1, cores), "workers": (cores, 1)}
     results: dict[Setting, list[Mapping[str, float]]] = {
         (name, *layouts[layout]): [] for name in pythons for layout in opts.names("layouts", layouts)
@@ -90,7 +91,9 @@ def compare(found: Mapping[Setting, Sequence[Mapping[str, float]]]) -> Iterator[
     medians = {
         key: {setting: median(run[key] for run in runs) for setting, runs in found.items()} for key in _UNITS
     }
+    # A setting is (framework, worker processes, threads of each).
     ours = min((setting for setting in found if setting[0] == "hpc_fl"), key=medians["round"].__getitem__)
+    # For each quantity: the frameworks whose best setting carries the target, and that target.
     targets = {"training": (PEERS, TARGET), "round": (PEERS, TARGET), "memory": (("flwr",), 1.0)}
     for key, values in medians.items():
         peers, target = targets.get(key, ((), None))

@@ -21,6 +21,7 @@ def _loaded(run: Run, arrays: Any) -> nn.Module:
 
 
 def _fit(message: Any, _context: Any) -> Any:
+    """Train the party that the message names for one epoch, and reply with its model."""
     task = message.content["config"]
     run = Run(task["data"], name=task["name"])
     model = _loaded(run, message.content["arrays"])
@@ -36,6 +37,7 @@ def _fit(message: Any, _context: Any) -> Any:
 
 
 def _serve(run: Run, grid: Any) -> None:
+    """Run Flower's FedAvg with the cohorts that hpc_fl would draw, and save the rounds' times."""
     cohorts = run.cohorts()
     rule = strategy.FedAvg(fraction_evaluate=0)
     nodes, _ = sample_nodes(grid, PARTIES, run.job.cohort)

@@ -45,12 +45,14 @@ def main(run: Run) -> None:
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
     # The scheduler would otherwise draw 10,000 parties ahead, and slow the few rounds that are timed.
     federated_dataset._INITIAL_USER_SAMPLES_CACHE_SIZE = 0
+    # pfl asks for one party at a time, and so gets the cohorts that hpc_fl would draw, in order.
     drawn = cycle(chain(*run.cohorts()))
     job = run.job
     weights = dict(enumerate(job.pfl_weights()[run.weights].tolist())) if run.weights else None
     parties = FederatedDataset(lambda party: Dataset(run.party(party)), drawn.__next__, weights)
 
     FederatedAveraging().run(
+        # The rounds, the interval between evaluations, the cohort's size, and no validation cohort.
         NNAlgorithmParams(run.rounds, run.rounds, job.cohort, None),
         SimulatedBackend(parties, None),
         model,

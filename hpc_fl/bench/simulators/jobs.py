@@ -52,7 +52,7 @@ class Job:
     @cached_property
     def sizes(self) -> Int64Array:
         """Each party's number of samples."""
-        mu = np.log(self.mean) - self.sigma**2 / 2
+        mu = np.log(self.mean) - self.sigma**2 / 2  # A log-normal's mean is exp(mu + sigma^2 / 2).
         drawn = np.random.default_rng(0).lognormal(mu, self.sigma, self.parties)
         return np.asarray(np.maximum(2, drawn.round()), np.int64)
 
@@ -92,7 +92,7 @@ class _Lstm(nn.Module):
         self.head = nn.Linear(256, _CLASSES)
 
     def forward(self, x: Tensor) -> Any:
-        return self.head(self.lstm(x)[0][:, -1])
+        return self.head(self.lstm(x)[0][:, -1])  # Classify the output at the last time step.
 
 
 class _ChannelsLast(nn.Module):
@@ -109,6 +109,7 @@ def model(name: str) -> nn.Module:
         return SleepingLinear(shape[0], _CLASSES)
     if name == "lstm":
         return _Lstm(shape[1])
+    # Two 3x3 convolutions take 4 pixels off a side, and the pooling halves the rest.
     pooled = 64 * (shape[1] // 2 - 2) ** 2
     return nn.Sequential(
         _ChannelsLast(), nn.Conv2d(shape[0], 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.MaxPool2d(2),

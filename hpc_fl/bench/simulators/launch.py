@@ -32,6 +32,7 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
     peak = 0
     with tempfile.TemporaryDirectory() as folder:
         command = [python, "-m", f"{__package__}.in_{name}", json.dumps(runs), folder]
+        # Flower starts its own workers, and reads their number from WORKERS.
         if workers > 1 and name == "hpc_fl":
             command = mpirun_command(workers, command)
         elif workers > 1 and name == "pfl":
@@ -44,6 +45,7 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
         with subprocess.Popen(command, env=variables, stdout=sys.stderr) as process:
             # Sampling takes time from the workers, and only the recipe reports its memory.
             while runs[0]["name"] == "mnist" and process.poll() is None:
+                # Every second, sum the memory of all processes in the namespace except this one.
                 pids = {path.name for path in Path("/proc").glob("[0-9]*")}
                 pids = pids - {Path("/proc/self").resolve().name}
                 peak = max(peak, sum(map(memory_share_of, pids)))

@@ -125,6 +125,7 @@ class Run:
     def _results(self) -> dict[str, Any]:
         if not self.is_mnist:  # Rounds differ in their work, so take the mean. The first is the warm-up.
             return {"training": np.diff(self._moments).mean(), "samples": np.diff(self._samples).tolist()}
+        # The moments alternate between the end of a round's training and the end of its evaluation.
         trained, evaluated = np.reshape(self._moments, (-1, 2))[_WARMUP:].T
         times = {"training": np.median(trained[1:] - evaluated[:-1]), "round": np.median(np.diff(evaluated))}
         return {**times, "accuracy": 100 * self._accuracy}

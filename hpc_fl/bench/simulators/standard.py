@@ -36,6 +36,7 @@ def race(
     """Time the jobs that ``rounds`` names. The frameworks take turns, and run all jobs with one start-up."""
     seconds: dict[str, dict[str, list[float]]] = {name: {} for name in rounds}
     for turn, (framework, python) in product(range(turns), pythons.items()):
+        # pfl runs each job once for each estimate of a party's cost that its scheduler can use.
         runs: list[dict[str, Any]] = [
             {"name": name, "rounds": count, "weights": weights}
             for name, count in rounds.items()
@@ -68,6 +69,7 @@ def balance(run: Run, samples: Sequence[Sequence[int]]) -> Record:
     """Set the busiest rank against largest-first, given the counted samples (ranks, timed rounds)."""
     # The baseline does not call the engine's division, whose faults it would share.
     loads = np.zeros((run.rounds - 1, len(samples)))
+    # Give each party, largest first, to the least loaded rank. The first round is the warm-up.
     for round_loads, cohort in zip(loads, run.cohorts()[1:], strict=True):
         for size in sorted(run.job.sizes[list(cohort)], reverse=True):
             round_loads[round_loads.argmin()] += size
@@ -97,6 +99,7 @@ def scaling_point(seconds: Mapping[int, float], ranks: int, predicted: float) ->
     case = f"{_SLEEPS}, cohort of {JOBS['scaling'].cohort}"
     fewest = min(seconds)
     efficiency = fewest * seconds[fewest] / (ranks * seconds[ranks])
+    # Only one point has a target. Record.accuracy serves for any percentage with a margin.
     margin = 100 * (1 - _EFFICIENCY_TARGET) if (fewest, ranks) == (1, _EFFICIENCY_RANKS) else None
     yield Record.of(case, seconds[ranks], "predicted", predicted, None, ranks=ranks)
     error = 100 * abs(predicted / seconds[ranks] - 1)

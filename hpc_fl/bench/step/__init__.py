@@ -134,6 +134,8 @@ def _hidden(opts: BenchmarkOptions, _: str) -> list[Record]:
     with NetLab(hosts, opts["rate"]) as lab:
         results = _measure(opts, "transformer of 1024 words", lab, _ALONE, "dense", _AFTERWARDS)
     alone, dense, afterwards = (results[name]["after"] for name in (_ALONE, "dense", _AFTERWARDS))
+    # These are the seconds after the last gradient. Without overlap, the whole exchange lies there, and takes
+    # afterwards - alone. The overlap saves afterwards - dense of that.
     share = 100 * (afterwards - dense) / (afterwards - alone)
     title = f"transformer, {hosts} hosts, {opts['rate']}, share of the exchange hidden"
     return [Record.at_least(title, share, 60.0, "%", ranks=hosts)]

@@ -166,5 +166,6 @@ def peak_memory(name: str, nodes: int) -> float:
     with worker(threads=1) as (transport, _), gloo_nodes(transport, nodes):
         _period_of(name, transport)()
         peak = max_over_ranks(transport, resident()["VmHWM"])
+    # A model on the meta device has a size, but takes no memory.
     with torch.device("meta"):
         return peak / sum(param.nbytes for param in _Encoder().parameters())

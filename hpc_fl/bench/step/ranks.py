@@ -161,13 +161,13 @@ def measure(transport: Transport, kind: str, names: list[str], times: int) -> di
         with _running(name):
             models[name], batch = MODELS[kind]()
             steps[name] = SUBJECTS[name](models[name], batch)
-            for _ in range(3):
+            for _ in range(3):  # warm-up
                 steps[name]()
 
     for _ in range(times):
         for name, step in steps.items():
             with _running(name):
-                step()
+                step()  # Untimed, because another subject has just run.
                 results[name] += [_timed(transport, step) for _ in range(_STEPS)]
     return {
         name: StepTiming.of(timings)._replace(differing=_differing(models[name], models.get(DDP)))
@@ -208,7 +208,7 @@ def latency(transport: Transport, names: list[str]) -> dict[str, StepTiming]:
                 start = time.perf_counter()
                 module.allreduce(x, name="small")
                 calls.append(time.perf_counter() - start)
-            total = np.array([median(calls[_CALLS // 10 :])])
+            total = np.array([median(calls[_CALLS // 10 :])])  # The first tenth is the warm-up.
             transport.allreduce(total)
             results[name] = StepTiming(float(total[0]) / transport.size)
     return results
@@ -244,6 +244,7 @@ def accuracy(options: dict[str, Any], steps: int, seed: int) -> float:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     optimizer = hvd.DistributedOptimizer(optimizer, **options)
 
+    # The ranks have built equal models, and now draw different batches.
     torch.manual_seed(1000 * seed + hvd.rank())
     for _ in range(steps):
         batch = torch.randint(len(x), (_BATCH,))

@@ -74,6 +74,7 @@ def _check(stages: Sequence[str], rates: Sequence[str], seeds: Sequence[int], fi
     """Raise :class:`ConfigError` now for options that would otherwise fail after the training."""
     if not stages:
         raise ConfigError(f"stage: got none, expected any of {', '.join(_STAGES)}")
+    # The set is larger than the list only if no seed repeats and none is the tuning seed.
     if not seeds or len({*seeds, TUNING_SEED}) <= len(seeds):
         raise ConfigError(
             f"seeds: got {list(seeds)}, expected distinct seeds but not {TUNING_SEED}, which tunes"
@@ -130,6 +131,7 @@ def _confirm(experiment: Experiment, link: Link) -> list[Record]:
     outcome = link.outcome(method)
     point = crossing(outcome.curves[0], outcome.target)
     assert point is not None
+    # Repeat the first seed's run on the link, up to the step at which its curve reached the target.
     key = experiment.key(link.rate, method, outcome.setting, seed=experiment.seeds[0], steps=point.step)
     [(seconds, loss)] = _measured(experiment, link.rate, [key])
     case = f"{link.rate}, {method}, {point.step} steps end to end"

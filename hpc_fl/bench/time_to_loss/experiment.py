@@ -154,6 +154,7 @@ class Experiment:
     def outcome(self, name: str) -> Outcome | None:
         """Return the outcome of the curve ``name``, or None unless all of its runs are stored."""
 
+        # Replay the tuning, which is deterministic, with stored curves in place of training.
         def stored(run: Run) -> Curve:
             if (curve := self.curve(run)) is None:
                 raise _NotStoredError

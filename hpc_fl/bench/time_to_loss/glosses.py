@@ -42,8 +42,9 @@ def read_glosses(folder: Path) -> list[Row]:
         for number, line in enumerate(lines, 1):
             if not line or line.startswith(" "):  # The licence at the top of each file is indented.
                 continue
+            # A line reads: OFFSET CLASS ... | definition; "example sentence"
             head, bar, gloss = line.partition(" | ")
-            label = "".join(head.split(maxsplit=2)[1:2])
+            label = "".join(head.split(maxsplit=2)[1:2])  # the second word, or "" if there is none
             if not (bar and label.isdecimal() and int(label) < CLASSES):
                 raise DataError(
                     f"data: {path}, line {number}: expected 'OFFSET CLASS ... | GLOSS' with a class below "

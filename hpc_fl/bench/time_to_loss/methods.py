@@ -55,6 +55,7 @@ class Trainer:
     def step(self, max_norm: float | None) -> None:
         """Clip the gradients if ``max_norm`` is given, and take the optimiser's step."""
         optimizer: Any = self.optimizer
+        # Horovod's optimiser must finish its allreduce before the clipping, and not repeat it in step().
         is_horovod = hasattr(optimizer, "synchronize")
         if is_horovod:
             optimizer.synchronize()
@@ -126,6 +127,7 @@ def _default(model: nn.Module, optimizer: Optimizer, _: Knobs) -> Iterator[Train
 @contextmanager
 def _powersgd(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
     rank = knobs["rank"]
+    # An a x b matrix is sent as two float32 factors of rank * (a + b) elements, unless it is smaller.
     sent = 4 * sum(min(param.numel(), rank * sum(param.shape)) for param in model.parameters())
     with _group() as group:
         # Use one bucket: over gloo, the hook's collectives for several buckets interleave and crash the job.
@@ -232,6 +234,9 @@ METHODS: Final[Mapping[str, Method]] = {
 DEFAULT_AND_PEERS: Final = (BF16, POWERSGD, OUR_DEFAULT, FREE)
 """The methods of ``case=default``."""
 CURVE_METHODS: Final = {
-    spec.curve: name for name, spec in METHODS.items() if spec.ours or spec.curve != DENSE
+    # Several methods share the dense curve, which hpc_fl's own trains.
+    spec.curve: name
+    for name, spec in METHODS.items()
+    if spec.ours or spec.curve != DENSE
 }
 """The method that trains each curve."""

@@ -60,6 +60,7 @@ class Classifier(nn.Module):
     def forward(self, ids: Tensor, mask: Tensor, labels: Tensor) -> Tensor:
         """Return the mean cross-entropy of a batch, in nats."""
         states = self.encoder(input_ids=ids, attention_mask=mask).last_hidden_state
+        # The mean of the states (rows, tokens, width) over the tokens that are not padding.
         pooled = (states * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
         return nn.functional.cross_entropy(self.head(pooled), labels)
 

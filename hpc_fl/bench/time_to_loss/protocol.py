@@ -1,4 +1,9 @@
-"""The rules that are the same for every method: the task, the tuning search, the target and its crossing."""
+"""The rules that are the same for every method: the task, the tuning search, the target and its crossing.
+
+A curve is a run's loss over its steps. It is named after the algorithm, because methods that compute the same
+updates share a curve. Knobs are a method's own options. The target is a loss slightly above the final loss of
+dense training.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -159,6 +164,7 @@ def outcome_of(name: str, knobs: Knobs, lr: float, task: Task, seeds: Sequence[i
     other curve is tuned from ``knobs`` and the dense learning rate, for the least cost to the target. Every
     curve asks for the dense runs, so ``train`` should store its results.
     """
+    # Dense training comes first. Its score has a constant cost, so that only the final loss decides.
     trials = _climb(
         Setting(DENSE, lr),
         task,
@@ -168,6 +174,7 @@ def outcome_of(name: str, knobs: Knobs, lr: float, task: Task, seeds: Sequence[i
     dense, tuned = trials[0]
     if name == DENSE:
         return replace(outcome_at(dense, dense, task, seeds, train), trials=trials)
+    # Any other curve is scored by its cost to this target, and then by its lowest loss.
     tuning_target = (1 + task.tolerance) * tuned[-1].loss
 
     def attempt(setting: Setting, least_cost: float) -> Curve:
@@ -208,25 +215,28 @@ def _climb(
     given the cost to beat, and ``score`` returns a curve's cost and loss.
     """
     grids = {"lr": [start.lr * factor for factor in _RATE_FACTORS], **GRIDS.get(start.curve, {})}
+    # A period between synchronisations must not be longer than the task.
     if "period" in grids:
         grids["period"] = [period for period in grids["period"] if period <= task.steps]
         start = start.with_value("period", min(start.period, grids["period"][-1]))
 
+    # A trial is (setting, curve), and its score is (cost, loss), of which the lower is better.
     best = start, attempt(start, math.inf)
     others: list[Trial] = []
     for option, values in grids.items():
         place = values.index({"lr": start.lr, **start.knobs}[option])
-        before = best
+        best_before_option = best
         # Larger values are tried first, and smaller ones only if those bring no gain.
         for further in (values[place + 1 :], values[:place][::-1]):
             for value in further:
                 setting = best[0].with_value(option, value)
-                trial = setting, attempt(setting, score(best[1])[0])
+                cost_to_beat = score(best[1])[0]
+                trial = setting, attempt(setting, cost_to_beat)
                 if score(trial[1]) >= score(best[1]):
                     others.append(trial)
                     break
                 others.append(best)
                 best = trial
-            if best is not before:
+            if best is not best_before_option:
                 break
     return [best, *others]

@@ -113,6 +113,7 @@ class Host:
         return curve
 
     def _nominal_seconds(self, trainer: Trainer, steps: int) -> float:
+        """Return the time of ``steps`` steps on the nominal host and link, computed from sizes alone."""
         layers = trainer.module.modules()
         weights = sum(layer.weight.numel() for layer in layers if isinstance(layer, nn.Linear))
         flops = 6 * weights * self._task.batch * self._task.tokens  # A forward and a backward pass
@@ -125,12 +126,13 @@ class Host:
             curve = self.train(run)
             if self._transport.rank == 0:
                 self._experiment.curves.put(asdict(run), curve)
-            self._transport.barrier()
+            self._transport.barrier()  # The other ranks must find the file at their next look-up.
         return curve
 
     def time(self, method: str, setting: Setting) -> Timing:
         """Time a method's first steps, and then whole periods."""
         least = METHODS[method].warmup, math.ceil(METHODS[method].timed * self._task.steps)
+        # Round both numbers of steps up to whole periods between synchronisations.
         warmup, timed = (-(-steps // setting.period) * setting.period for steps in least)
         with self._start(method, setting, TUNING_SEED, warmup + timed) as training:
             first = training.advance(warmup)
@@ -161,6 +163,7 @@ def train_curve(described: dict[str, Any], name: str) -> None:
 def time_in_turns(time_one: Callable[[str, Setting], Timing], keys: Sequence[dict[str, Any]]) -> list[Timing]:
     """Return each key's median timing. The methods take turns, so that a drift in speed affects them all."""
     turns = [[time_one(key["method"], Setting(**key["setting"])) for key in keys] for _ in range(TURNS)]
+    # For each key, take the median of each field over the turns. median_low keeps integers whole.
     return [Timing(*map(median_low, zip(*timings, strict=True))) for timings in zip(*turns, strict=True)]
 
 

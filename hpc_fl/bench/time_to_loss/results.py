@@ -69,6 +69,7 @@ class Link:
             if self.outcome(name).steps
         ]
         records += self._default_records()
+        # Horovod is among the methods only in the full search. case=default ends here.
         if (fastest := self.fastest()) is None or HOROVOD_FP32 not in self.methods:
             return records
         best, seconds = fastest
@@ -91,6 +92,7 @@ class Link:
     def _record(
         self, case: str, seconds: float | None, method: str, peer: str, target: float | None
     ) -> Record:
+        """Return the record of ``method``'s time against ``peer``'s, which may be only a lower bound."""
         assert seconds is not None
         case = f"{self.rate}, {case}"
         timing = self.timings[method]

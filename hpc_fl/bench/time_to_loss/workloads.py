@@ -148,9 +148,11 @@ class FromScratch(Workload):
     def __init__(self, task: Task, sources: Sequence[str]) -> None:
         super().__init__(task, sources)
         raw = np.frombuffer(self._read(task, self._sources[0]), np.uint8)
+        # ``text`` has each character's number among those that occur.
         symbols, text = np.unique(raw, return_inverse=True)
         self.symbols = len(symbols)
         self._border = int(0.9 * len(text))
+        # Row i is a view of the tokens + 1 characters from position i: the inputs, and one more target.
         self._windows = torch.from_numpy(text).unfold(0, task.tokens + 1, 1)
         self.training_rows = self._windows[: self._border - task.tokens]
 
@@ -199,6 +201,7 @@ class FromScratch(Workload):
         return [(rows[:, :-1], rows[:, 1:]) for rows in self.training_rows[starts]]
 
     def evaluation(self, split: Split) -> Batches:
+        # The windows of the last tenth, at a stride at which they do not overlap.
         unseen = self._windows[self._border :: self.task.tokens + 1]
         first_tuning = len(unseen) - self.task.tuning
         rows = unseen[first_tuning:] if split == "tuning" else unseen[: min(first_tuning, self.task.held_out)]
@@ -221,4 +224,5 @@ class CrossEntropy(nn.Module):
 
 def cosine(done: int, steps: int) -> float:
     """Return a factor that warms up for a twelfth of the steps, and decays to a tenth at their end."""
+    # The cosine falls from 0.55 + 0.45 = 1 to 0.55 - 0.45 = 0.1.
     return min(12 * (done + 1) / steps, 0.55 + 0.45 * math.cos(math.pi * min(done + 1, steps) / steps))

@@ -58,9 +58,14 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
 def _measure(
     opts: BenchmarkOptions, settings: Mapping[str, str], table: Path, *, predicts: bool
 ) -> Generator[list[Record], None, list[Curve]]:
+    """Measure each point ``turns`` times, yield its record after the last turn, and return the curves.
+
+    A point is one job, and a curve is a series of points that differ in their number of ranks. Each result
+    goes to the CSV file ``table`` at once, and a turn that the file already has is skipped.
+    """
     results = SweepResults(table)
     began = datetime.now(UTC).isoformat()
-    keys = {}
+    keys = {}  # for each point, the columns that identify its row
     machine = Machine.load(Path(opts["machine"])) if opts["machine"] else None
     rounds = opts.number("rounds", 2)
     accuracy = opts.number("accuracy", 0)
@@ -84,6 +89,7 @@ def _measure(
             row = results.add_turn(key, measure_point(point, config, rounds, accuracy, table.parent))
         else:
             say(f"{table} has this measurement already")
+        # The row now holds the fastest turn. Add it to its curve, and store what a later plot needs.
         if turn == turns:
             time = curve.add(point, row)
             about = {"label": curve.label, "name": config.name, "party_ranks": config.parallel.party_ranks}
@@ -96,6 +102,7 @@ def _measure(
     if predicts:
         for curve in curves:
             curve.predict(workload, machine)
+            # A prediction is stored in the row of the measurement that it continues.
             results.add(keys[curve.anchor.point], {"prediction": curve.stored_prediction()})
     return curves
 

@@ -85,6 +85,7 @@ class Curve:
         """Append a measurement, and return its round."""
         # The hosts of a virtual cluster are one machine.
         together = _ranks_per_node(point, row) if point.link == NONE else point.ranks
+        # ``places`` is the number of ranks that a node has cores for. If it is unknown, all are taken to fit.
         source = MEASURED if together <= (_links(row).places or together) else SHARED_CORES
         parts = tuple(float(row[part]) for part in PARTS)
         self.measured.append(RoundTime(point, parts, float(row["bytes"]), source, row))
@@ -172,14 +173,17 @@ def _continued(
     """
     computing, encoding, _, waiting = anchor.parts
     party_encoding = min(float(anchor.row["encode"]), encoding)  # It precedes the exchange, for each party.
+    # The model's view of the measured job. Each prediction scales the measurement by its ratio to this.
     modelled, mean_load, most_load = _model(anchor, anchor.point, workload, machine)
     for doubling in range(1, DOUBLINGS + 1):
         ranks = anchor.point.ranks << doubling
         point = replace(anchor.point, ranks=ranks)
         exchange, mean, most = _model(anchor, point, workload, machine)
+        # Stop once there are more ranks than parties, but go at least to twice the largest measured job.
         if mean < 1 and ranks > 2 * most_ranks:
             return
 
+        # The exchange's own kernels grow as the model says. If it has none at the anchor, they are added.
         kernels = encoding - party_encoding
         if modelled.encode:
             kernels = kernels * exchange.encode / modelled.encode
@@ -188,6 +192,7 @@ def _continued(
         # The mean rank waits until the rank with the most work has finished.
         busy = (computing + party_encoding) * mean / mean_load
         slowest = (computing + party_encoding + waiting) * most / most_load
+        # The four parts of a round: computing, encoding, the network, and waiting.
         parts = (
             computing * mean / mean_load,
             party_encoding * mean / mean_load + kernels,
@@ -215,11 +220,13 @@ def _model(
     }
     needs_shapes = point.codec == "lowrank"
     job = workload_of(config.model_copy(update=changes), None if needs_shapes else n)
+    # The last argument is the number of nodes.
     round_ = next(forecast.rounds(machine, job, replicas, min(replicas, -(-point.ranks // per_node))))
 
     busiest: float = -(-job.cohort // replicas)  # Weak scaling has equal parties, which all train.
     if point.scaling == "strong" and (shares := anchor.row.get("busiest")):
         doubling = (point.ranks // anchor.point.ranks).bit_length() - 1
+        # ``shares`` has the busiest rank's share of all work, for each doubling of the measured ranks.
         busiest = job.cohort * json.loads(shares)[doubling]
     elif point.scaling == "strong":  # The row is from an earlier release.
         busiest = max(busiest, job.cohort * float(anchor.row["largest_party"]))

@@ -1,4 +1,8 @@
-"""The table and the figure of a sweep. Both say whether a point is measured or predicted."""
+"""The table and the figure of a sweep. Both say whether a point is measured or predicted.
+
+A curve is a series of jobs that differ in their number of ranks. Its anchor is the measured job that its
+prediction continues.
+"""
 
 from __future__ import annotations
 
@@ -169,6 +173,7 @@ def _figure_of_curves(groups: Sequence[Sequence[Curve]], height: float) -> Figur
         _draw_parts(parts, group, "Time of a round")
 
     grey = {"color": canvas.INK, "marker": "o"}
+    # The legend's entries are empty lines: one for each series, and one for each style that occurs.
     keys: dict[str, Style] = {**styles, MEASURED: grey, "predicted": {**grey, **_PREDICTED}, "ideal": _IDEAL}
     if not any(curve.predicted for curve in curves):
         del keys["predicted"], keys[MEASURED]
@@ -217,6 +222,7 @@ def _draw_curves(
     for curve in curves:
         on_own_cores = [time for time in curve.measured if time.source == MEASURED]
         on_shared_cores = [time for time in curve.measured if time.source == SHARED_CORES]
+        # The dashed line of a prediction starts at the measured job that it continues.
         continued = [curve.anchor, *curve.predicted] if curve.predicted else []
         for times, style in ((continued, _PREDICTED), (on_own_cores, _MEASURED), (on_shared_cores, _SHARED)):
             points = [time.point.ranks for time in times], [value(curve, time) for time in times]
@@ -243,6 +249,7 @@ def _jobs_with_bars(curve: Curve) -> list[RoundTime]:
 
 def _draw_parts(axis: Axes, curves: Sequence[Curve], title: str) -> None:
     """Draw stacked bars for two jobs of each series. A predicted job's bar is hatched."""
+    # Each bar's vertical position and job. The two bars of a series lie on either side of its tick.
     bars = [
         (place + offset, time)
         for place, curve in enumerate(curves)
@@ -255,7 +262,7 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve], title: str) -> None:
         widths = [scale * part for part in time.parts]
         starts = [sum(widths[:before]) for before in range(len(widths))]
         look: Style = {"hatch": "////", "edgecolor": "white", "linewidth": 0} if is_predicted else {}
-        labels = list(PARTS) if index == 0 else None
+        labels = list(PARTS) if index == 0 else None  # Only one bar enters the legend.
         axis.barh([height] * len(PARTS), widths, 0.36, starts, color=_PART_COLOURS, label=labels, **look)
 
         if is_predicted:

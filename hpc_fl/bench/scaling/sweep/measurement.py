@@ -79,12 +79,13 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         ``largest_party`` is that party's share of a round's samples.
     """
     config = config.model_copy(update={"rounds": max(config.rounds, rounds)})
+    # Time the rounds. The clock wraps the transport, so it sees the time of communication.
     before = resident()["VmRSS"]
     clock = RoundClock()
     with closing(Session(config, clock.timed(transport), run_dir=folder / "run")) as session:
         model = session.context.model
         sizes = np.asarray(session.parties.sizes)
-        n = int(model.share.together(torch.tensor([model.n])))
+        n = int(model.share.together(torch.tensor([model.n])))  # the whole model's size, even if it is split
         device = model.devices[0].type
         timed_run = session.context.config.model_copy(update={"rounds": rounds})
         loads = RankLoads(timed_run, sizes, session.context.training_placement.obstacle)
@@ -99,13 +100,14 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
     if transport.rank:
         return {}
 
+    # Summarise on rank 0. The first record is that of the warm-up round.
     timings.sort(key=lambda parts: parts["seconds"])
     records = read_jsonl(folder / "run" / "metrics.jsonl")[1:]
     cohort_sizes = [sizes[record["cohort"]] for record in records if record["cohort"]]
     replicas = transport.size // config.parallel.party_ranks
     doubled = [loads.on(replicas << doubling) for doubling in range(DOUBLINGS + 1)]
     largest_party = 0.0
-    if not config.training.steps:
+    if not config.training.steps:  # Only with epochs does a party's work depend on its size.
         largest_party = median(samples.max() / samples.sum() for samples in cohort_sizes)
     return {
         "hosts": hosts,
@@ -130,6 +132,7 @@ def _time_round(session: Session, transport: Transport, clock: RoundClock) -> di
     transport.barrier()
     began = time.perf_counter()
     cohort, mixed = session.federation.train_round()
+    # This rank's seconds for the whole round, for encoding, and in the transport.
     local_seconds = np.array([time.perf_counter() - began, *clock.read()])
     by_rank = np.zeros((transport.size, 3))
     if mixed.left_out:  # Their updates are neither encoded nor sent, so the round would look too fast.

@@ -60,6 +60,7 @@ def _rank_counts(opts: BenchmarkOptions, config: Config) -> list[int]:
             raise ConfigError(f"ranks: got {odd[0]}, expected multiples of parallel.party_ranks, {group}")
         return counts
     threads = config.comm.threads or _given_threads() or 1
+    # A party needs ``group`` ranks. Use 1, 2, 4, ... such groups, and finally all that fit.
     groups = max(1, int(os.environ.get("SLURM_NTASKS", available_cores() // threads)) // group)
     return sorted({*(group << power for power in range(groups.bit_length())), group * groups})
 
@@ -71,8 +72,10 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
     total = base.parties
     if workload.is_built_in:
         total = max(total, _STRONG_PARTIES * most_ranks // base.parallel.party_ranks)
+    # Strong scaling takes its total of parties from total=, else from parties=, else from the run.
     strong = opts.numbers("total") or (per_rank if "parties" in opts.given else (total,))
     parties = {"strong": strong, "weak": per_rank}
+    # The size 0 keeps the configured model.
     sizes = opts.numbers("params") if workload.is_built_in and not workload.sets("model.hidden") else (0,)
 
     graph = "ring" if base.exchange.topology is None else base.exchange.topology.name
@@ -128,6 +131,7 @@ def _label(point: Point, config: Config, combinations: Sequence[Point]) -> str:
         "params": f"{point.params:,} parameters",
         "link": "no virtual link" if point.link == NONE else point.link,
     }
+    # Name only the details that tell this series from another one.
     others = [other for other in combinations if other.scaling == point.scaling]
     words += (text for key, text in details.items() if len({getattr(other, key) for other in others}) > 1)
     return ", ".join(words)
@@ -137,6 +141,7 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
     """Raise :class:`ConfigError` for an option or a key on the command line that changes no point."""
 
     def lacks(field: str, value: Any) -> bool:
+        """Return whether no point has this value in this field."""
         return all(getattr(point, field) != value for point in points)
 
     exchange = workload.base.exchange

@@ -24,6 +24,7 @@ SHOWN: Final = "shown"
 def digest_of(config: Config) -> str:
     """Return a checksum of a configuration, and of the modules in the working directory that it names."""
     text = config.model_dump_json()
+    # The configuration names the user's code as "package.module:function".
     files = (Path(f"{module.replace('.', '/')}.py") for module in re.findall(r'"([\w.]+):[\w.]+"', text))
     sources = b"".join(file.read_bytes() for file in files if file.is_file())
     return blake2b(text.encode() + sources, digest_size=6).hexdigest()
@@ -63,13 +64,15 @@ class SweepResults:
 
     def find(self, asked: Row) -> dict[str, str] | None:
         """Return the newest row from this machine and commit that matches ``asked``, or None."""
+        # Views of items compare like sets, so a row matches if it has all of these columns and values.
         key = self._line(asked).items()
         return next((row for row in reversed(self._rows) if key <= row.items()), None)
 
     def add(self, asked: Row, results: Row) -> None:
         """Add or update the row of the parameters ``asked``, and replace the file atomically."""
         if (row := self.find(asked)) is None:
-            self._rows.append(row := {})
+            row = {}
+            self._rows.append(row)
         row.update(self._line(asked, results))
 
         text = io.StringIO()
@@ -91,4 +94,5 @@ class SweepResults:
         return row
 
     def _line(self, asked: Row, results: Row | None = None) -> dict[str, str]:
+        """Return the parameters ``asked``, this machine and commit, and any results, as a row of texts."""
         return {key: str(value) for key, value in {**asked, **self._here, **(results or {})}.items()}

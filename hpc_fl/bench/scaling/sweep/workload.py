@@ -97,6 +97,7 @@ class SweepWorkload:
         if file:
             tree = upgrade_config(read_yaml(Path(file)), Path(file))
         for key in settings:
+            # With the final dots, a key matches if it is such a section or lies inside one.
             if any(f"{key}.".startswith(f"{unmeasured}.") for unmeasured in _UNMEASURED):
                 raise ConfigError(f"{key}: has no effect, as the sweep times only ordinary rounds; remove it")
 
@@ -104,6 +105,7 @@ class SweepWorkload:
         tree, origin = overridden(tree, overrides, _validated)
         for warning in origin.warnings:
             logging.getLogger(__name__).warning("%s", warning)
+        # Switch off all other work, and set aside the exchange's keys that only some points can take.
         for key, value in _UNMEASURED.items():
             set_key(tree, key.split("."), value)
         scheme = {key: tree["exchange"].pop(key) for key in SCHEME_KEYS if key in tree["exchange"]}
@@ -129,6 +131,7 @@ class SweepWorkload:
         return self._resolve(point)[1]
 
     def _resolve(self, point: Point) -> tuple[Config, dict[str, str]]:
+        """Return a point's configuration, and the keys of ``scheme`` that it lacks, each with the reason."""
         tree = self._tree_of(point)
         with suppress(ConfigError):
             return _validated(tree | {"exchange": self.scheme | tree["exchange"]}), {}
@@ -146,6 +149,7 @@ class SweepWorkload:
         return config, rejected
 
     def _tree_of(self, point: Point) -> dict[str, Any]:
+        """Return a point's settings as in a YAML file, without the keys of ``scheme``."""
         tree = deepcopy(self.tree) | {"parties": point.parties}
         if point.scaling == "weak":
             # Each added party brings as much work as one of the configured run, whatever the data's size.
