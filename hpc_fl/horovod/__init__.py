@@ -85,6 +85,7 @@ FP16Compressor = HalfCompressor
 # Horovod divides its names among submodules. Each of them has all names here.
 compression = functions = mpi_ops = sys.modules[__name__]
 sys.modules.update({f"{__name__}.{name}": mpi_ops for name in ("compression", "functions", "mpi_ops")})
+# Likewise, the submodules elastic.sampler and elastic.state are the module elastic itself.
 for _name in ("sampler", "state"):
     sys.modules[f"{elastic.__name__}.{_name}"] = vars(elastic)[_name] = elastic
 

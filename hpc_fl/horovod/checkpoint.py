@@ -80,6 +80,7 @@ class SavedResiduals:
         return saved
 
     def _faults(self, entries: object, parameters: Sequence[nn.Parameter]) -> Iterator[str]:
+        """Yield a description of each damaged field. ``entries`` are the tensor names that were saved."""
         if not is_count(self.exchanges):
             yield f"exchanges is {self.exchanges!r:.60}, expected a number from 0"
         yield from tensor_faults(self.tensors, "tensors: ")

@@ -88,9 +88,11 @@ def allreduce_into(
         if not all(row.is_cpu for row in rows):  # A group may span the devices of a model-parallel module.
             rows = [row.to(rows[0].device) for row in rows]
         flat = torch.cat(rows).to(WIDER.get(dtype, dtype))
+    # A single floating-point target was prescaled during the copy. All other buffers are prescaled here.
     if flat is not targets[0] or not dtype.is_floating_point:
         scaled(flat, prescale)
 
+    # Only long float32 sums use the engine's tuned allreduce.
     if ranks > 1 and flat.dtype == torch.float32 and op in (Sum, Average) and flat.numel() > SMALL:
         engine.dense.allreduce(flat if flat.dim() == 1 else flat.view(-1))
     elif ranks > 1:
@@ -113,11 +115,13 @@ def adasum(transport: Transport, tensor: Tensor) -> None:
     received = torch.empty_like(tensor)
     distance = 1
     while distance < transport.size:
+        # Recursive doubling: the partner's rank differs from this one in the bit `distance`.
         partner = transport.rank ^ distance
         incoming = transport.irecv(received, partner, shorter="no")
         transport.send(tensor, partner)
         incoming.wait()
 
+        # Both partners order the operands by rank, so that their results are bitwise identical.
         low, high = (tensor, received) if transport.rank < partner else (received, tensor)
         a = low.double().reshape(-1)
         b = high.double().reshape(-1)

@@ -55,11 +55,12 @@ class Encoding:
     """A codec for an optimiser's gradients, with error feedback if the codec needs it.
 
     If `codec` is None, the network and kernels are measured and the fastest predicted codec is used.
+    A step is "corrected" if a hook compensates for the delay with which error feedback delivers a gradient.
     """
 
     codec: Codec | LowRankSpec | None
     route: Route = field(default=Route(), kw_only=True, repr=False)
-    """It is no part of the ``repr`` that saved states record, because those load into any route."""
+    """The collective's levels and scheme. Saved states record the ``repr``, but load into any route."""
     corrected: bool = field(default=False, kw_only=True, repr=False)
     """Whether the optimiser's steps are corrected, although no method has chosen the codec."""
     guarded: bool = field(default=False, kw_only=True, repr=False)
@@ -76,8 +77,10 @@ class Encoding:
         """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
         if isinstance(self.codec, Codec):
             return self.codec
-        if self.codec is not None:
+        if self.codec is not None:  # A low-rank codec can be built only once the shapes are known.
             return LowRank(self.codec.rank, tuple(shapes))
+
+        # Compression.auto(): measure, and complete the winner's options with this interface's defaults.
         n = sum(map(prod, shapes))
         chosen = choose_codec(measure_world(transport), n, shapes, per_step=True)
         options = {**HOROVOD.options(chosen.codec, chosen.options), **chosen.options}
@@ -92,7 +95,10 @@ class Encoding:
 
 @dataclass(frozen=True)
 class Compensated(Encoding):
-    """The encoding of a `method` that sends at most the share `ratio` of the float32 bytes."""
+    """The encoding of a `method` that sends at most the share `ratio` of the float32 bytes.
+
+    A method is a codec together with the correction of the steps, if any, that the codec needs.
+    """
 
     method: Method
     ratio: float = field(default=DEFAULT_RATIO, kw_only=True, repr=False)

@@ -78,6 +78,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         remaining = self.remaining_indices
+        # Repeat samples from the start until every rank has num_samples of them.
         padded = (remaining * self.num_replicas)[: self.num_samples * self.num_replicas]
         return iter(padded[self.rank :: self.num_replicas])
 
@@ -158,6 +159,8 @@ def handler_of(value: object) -> StateHandler | None:
 
 def _unapplied_copy(gradient: Tensor | None) -> Tensor | None:
     """Return a copy of a gradient, or None if it is unchanged since a step, or an untouched placeholder."""
+    # A tensor's _version counts its in-place changes. DistributedOptimizer's step stores the count as
+    # applied_version. A placeholder is the gradient of zeros that broadcast_optimizer_state creates.
     untouched_version = 0 if hasattr(gradient, "is_placeholder") else None
     applied_version = getattr(gradient, "applied_version", untouched_version)
     if gradient is None or gradient._version == applied_version:
@@ -182,6 +185,7 @@ class ObjectState:
     """
 
     def __init__(self, **objects: Any) -> None:
+        # Each object is either saved by a handler, or has its snapshot in _copied.
         handlers = {name: handler_of(value) for name, value in objects.items()}
         self._handlers = {name: handler for name, handler in handlers.items() if handler is not None}
         self._copied = {name: objects[name] for name, handler in handlers.items() if handler is None}
@@ -196,6 +200,7 @@ class ObjectState:
 
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, value)
+        # TorchState's model and optimizer may start as None, without a handler, and be assigned later.
         if name in ("model", "optimizer") and name in self._copied and (handler := handler_of(value)):
             self._handlers[name] = handler  # The script trains this very object, so no copy may replace it.
             del self._copied[name]
@@ -212,6 +217,7 @@ class ObjectState:
             handler.save()
         self._copied = self._copy({name: getattr(self, name) for name in self._copied})
 
+        # Save the gradients. The names are sorted, because _share_gradients matches them by position.
         values = [self._handlers[name].value for name in sorted(self._handlers)]
         modules = [value for value in values if isinstance(value, nn.Module)]
         optimizers = [value for value in values if isinstance(value, optim.Optimizer)]
@@ -231,6 +237,7 @@ class ObjectState:
 
     def _copy(self, objects: dict[str, Any]) -> dict[str, Any]:
         with _DetachingCopies():
+            # deepcopy treats the objects in its memo as already copied, so references to them stay intact.
             return copy.deepcopy(objects, {id(value): value for value in self._shared().values()})
 
     def commit(self) -> None:
@@ -254,6 +261,7 @@ class ObjectState:
             self.commit()
 
     def _check_copied(self) -> None:
+        """Raise ConfigError if an attribute without a handler could be sent only with pickle."""
         encoder = Encoder(self._shared())
         for name in self._copied:
             encoder.encode(getattr(self, name), f"state.{name}")
@@ -264,11 +272,12 @@ class ObjectState:
         facts = {"list of state attributes": ", ".join(sorted([*self._handlers, *self._copied]))}
         for name, handler in self._handlers.items():
             value = handler.value
+            # These two sync methods encode the state_dict. Encoding it here only checks that they can.
             if type(handler).sync in (StateHandler.sync, OptimizerStateHandler.sync):
                 Encoder({}).encode(value.state_dict(), f"state.{name}.state_dict()")
             if isinstance(value, nn.Module):
                 facts[f"state.{name}"] = describe_tensors(value.state_dict())
-            elif hasattr(value, "_given"):
+            elif hasattr(value, "_given"):  # Only a DistributedOptimizer has this attribute.
                 facts[f"state.{name}"] = value._describe()
         return facts
 

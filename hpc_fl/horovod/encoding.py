@@ -61,7 +61,10 @@ class Encoder:
             to_text, _ = _TEXTS[kind]
             return [kind.__name__, to_text(value)]
         if kind in _MAPPINGS.values():
-            pairs = [(self._encode(k, where), self._encode(v, f"{where}[{k!r}]")) for k, v in value.items()]
+            pairs = [
+                (self._encode(key, where), self._encode(item, f"{where}[{key!r}]"))
+                for key, item in value.items()
+            ]
             return [kind.__name__, pairs]
         if kind in _COLLECTIONS.values() or kind is deque:
             items = [self._encode(item, f"{where}[{index}]") for index, item in enumerate(value)]
@@ -75,6 +78,7 @@ class Encoder:
             return ["range", value.start, value.stop, value.step]
         if kind in (Tensor, nn.Parameter) and value.layout == torch.strided and not value.is_quantized:
             return self._encode_tensor(value)
+        # NumPy arrays and scalars of booleans, numbers or text are sent as bytes. The last field tells which.
         if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufcSU":
             data = torch.from_numpy(np.frombuffer(bytearray(value.tobytes()), np.uint8))
             return ["array", self._encode_tensor(data), value.dtype.str, value.shape, kind is np.ndarray]
@@ -85,8 +89,10 @@ class Encoder:
         )
 
     def _encode_tensor(self, tensor: Tensor) -> Any:
+        """Return a tensor's node, and append the tensor to :attr:`tensors` if it has data."""
         if not tensor.is_meta:
             self.tensors += [tensor]
+        # Without an index, "cuda" means the receiver's current GPU.
         is_current = tensor.is_cuda and tensor.device.index == torch.cuda.current_device()
         device = "cuda" if is_current else str(tensor.device)
         flags = tensor.requires_grad, isinstance(tensor, nn.Parameter)
@@ -128,7 +134,7 @@ class Decoder:
                 return range(start, stop, step)
             case ["array", data, str(dtype), list(shape), bool(is_array)]:
                 array = np.ndarray(shape, _plain_dtype(dtype), self.decode(data).numpy().copy().data)
-                return array if is_array else array[()]
+                return array if is_array else array[()]  # [()] turns a 0-dimensional array into a scalar.
             case ["tensor", str(dtype), list(shape), str(device), bool(grad), bool(is_parameter)]:
                 tensor = torch.empty(
                     shape, dtype=_DTYPES[dtype], device="meta" if device == "meta" else "cpu"
@@ -141,6 +147,7 @@ class Decoder:
 
 
 def _plain_dtype(text: str) -> np.dtype[Any]:
+    """Parse a dtype. Raise WireError for one with objects, which would read received bytes as pointers."""
     if (dtype := np.dtype(text)).hasobject:
         raise WireError("the elastic state of another worker has an array of objects")
     return dtype

@@ -10,6 +10,9 @@ Each rank queues its pending requests. The ranks compare the heads of their queu
 
 A rank with an empty queue enters the allreduce later, and the others wait for it there. Queues are therefore
 exchanged only when ranks submit in different orders. If the queues show a stall, the engine shuts down.
+
+That small allreduce is called a vote. A request's facts are the metadata that must match on all ranks. A rank
+has "joined" if it has run out of data and called ``join()``, from where it contributes zeros to reductions.
 """
 
 import threading
@@ -63,6 +66,7 @@ class Engine:
         self.transport = transport
         self.calls = CallCounters(f"Horovod, {name}")
         self.for_absent = dict(JOINED_HANDLERS)
+        """The handlers of a joined rank, by operation. Optimisers add their own."""
         self.dense = AutoDense(transport, Ledger())
         self._unnamed_counts: Counter[str] = Counter()
         self.optimizers = count(1)
@@ -73,8 +77,10 @@ class Engine:
         self._waiters = 0
         """The number of threads that wait for a request to complete."""
         self._executor_lock = threading.Lock()
+        """Held by the one thread that votes and executes requests."""
         self._thread: threading.Thread | None = None
         self._state = 0
+        """0 while this rank is active, and otherwise _JOINED or _LEAVING."""
         self._closed = False
         self._refusal = _SHUT_DOWN
         self._limit = stall_limit() or inf
@@ -124,6 +130,7 @@ class Engine:
 
     def run(self, request: CollectiveRequest) -> Any:
         """Execute a request, blocking until it is complete, and return its result."""
+        # If the engine is busy, the request takes its turn in the background thread.
         if self._pending or not self._executor_lock.acquire(blocking=False):
             return self.wait(self.start(request))
         try:
@@ -185,17 +192,17 @@ class Engine:
         """Vote once and execute what all ranks have queued. Return whether all have joined or are closing."""
         queue = [*self._pending.values()]  # a copy: other threads may add some now
         head = queue[0] if queue else None
-        word = self._state if head is None else head.digest
+        value = self._state if head is None else head.digest
 
-        # min(~word) is ~max(word), so one allreduce of minima shows whether all ranks' words are equal.
+        # min(~value) is ~max(value), so one allreduce of minima shows whether all ranks' values are equal.
         vote = self._vote
-        vote[0] = word
-        vote[1] = ~word
+        vote[0] = value
+        vote[1] = ~value
         try:
             self._reduce_votes(polling=polling)
             if vote[0] != ~vote[1]:
                 self._match_queues()
-            elif head is None:
+            elif head is None:  # All ranks have voted the same state, and none has a request.
                 return True
             else:
                 self._execute(head)
@@ -258,11 +265,12 @@ class Engine:
         self._fail_all(HorovodInternalError(reason))
 
     def _fail_all(self, error: Exception) -> None:
+        """Fail every pending request with ``error``, and raise it if this rank has joined or is closing."""
         failure = self.explained(error)
         for request in list(self._pending.values()):
             request.error = failure
             self._complete(request)
-        if self._state:
+        if self._state:  # Such a rank has no request that could deliver the error.
             raise failure
 
     def _match_queues(self) -> None:
@@ -274,8 +282,10 @@ class Engine:
             Waiting(request.name, request.sequence, overdue=now - request.began > self._limit)
             for request in queue
         ]
+        # A rank's report is [its state, {request name: (facts, own text)}, its queue as Waiting tuples].
         reports = allgather_json(self.transport, [self._state, described, waiting])
 
+        # A rank that is closing takes part in no further collective, so the others' requests must fail.
         if any(state == _LEAVING for state, *_ in reports):
             if self._state != _LEAVING:
                 self._fail_all(HorovodInternalError(_SHUT_DOWN))

@@ -3,6 +3,10 @@
 Error feedback assumes that every exchanged gradient is applied. If a script discards one instead, as in a
 skipped step, a GAN or sharpness-aware minimisation, the residuals return to their values before that step.
 Disposable residuals have no such copy, and are zeroed.
+
+A bucket's carry-over (``bucket.carry``) is added to its parameters' next gradients, which is how residuals
+move into a new layout. The guard watches a sketch of each mean gradient, and damps the residuals if corrected
+steps diverge. A step is corrected if a hook compensates for the delay that error feedback causes.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -131,14 +135,18 @@ class RevocableReductions:
     def conclude(self, previous: Outcome, weight: float, guard: BucketGuard) -> None:
         """Keep or undo the previous exchange, and agree on the weights of the next one (collective)."""
         self._reductions.guard = guard
+        # The maximum makes the gradients count as discarded if any rank has discarded them.
         agreed = np.array([previous], np.int64)
         self._transport.allreduce(agreed, "max")
 
         if agreed[0] == Outcome.DISCARDED:
             self._undo_step()
+        # The guard must count only gradients that a step has used.
         if agreed[0] == Outcome.PENDING or self._reductions.overflowed:
             guard.sketch = None
         guard.settle()
+
+        # PENDING means a further exchange in the same step. Any other outcome starts a new step.
         if agreed[0] != Outcome.PENDING:
             self._before_step = {}
             self._first_round = self._round
@@ -151,6 +159,7 @@ class RevocableReductions:
         self._round += 1
 
     def _undo_step(self) -> None:
+        """Return the codecs' states and the count of exchanges to their values before this step."""
         for roll_back in self._roll_backs.values():
             roll_back()
         for bucket, state in self._before_step.items():
@@ -159,6 +168,7 @@ class RevocableReductions:
         self._reductions.guard.sketch = None
 
     def _copy_state_before_step(self) -> None:
+        """Fill ``_before_step``, once per step, while a roll-back still reaches the start of the step."""
         if not self._before_step and not self._reductions.disposable:
             self._before_step = {bucket: self._state_before_exchange(bucket) for bucket in self._roll_backs}
 
@@ -185,11 +195,12 @@ class RevocableReductions:
         if self.loaded is not None:
             self._restore(*self.loaded, buckets)
             self.loaded = None
-            if self._buckets is buckets:
+            if self._buckets is buckets:  # The saved layout is the new one, so no residual has to move.
                 return
 
         if self.outcome is Outcome.DISCARDED:
             self._undo_step()
+        # Collect the old buckets' residuals by parameter. The new buckets take them as their carry-over.
         for bucket in self._buckets:
             self._unsent |= self._residuals(bucket)
 

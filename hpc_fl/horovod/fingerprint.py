@@ -24,6 +24,7 @@ def fingerprint(tensors: Iterable[Tensor | None], *, whole: bool) -> int:
             checksum = crc32(b"none", checksum)
             continue
         values = tensor.detach().coalesce().values() if tensor.is_sparse else tensor.detach()
+        # View the bits as integers of the same width, whose sum does not depend on the order of addition.
         words = values.reshape(-1).view(_WORDS[values.itemsize])
         parts = [words[:: max(1, len(words) // _SAMPLE)]]
         if whole:

@@ -1,6 +1,10 @@
 """Collectives that move tensors without reducing them: allgather, broadcast and alltoall.
 
 Every rank of the process set must call them. See :mod:`hpc_fl.horovod.reduce` for their errors.
+
+Each call builds a request from a name, the metadata that must match on all ranks (``facts``), and a function
+that communicates (``carry``). ``differentiable(forward, backward, tensors)`` returns ``forward(tensors)``,
+and lets autograd use ``backward`` to map the outputs' gradients to the inputs'.
 """
 
 from collections.abc import Callable, Sequence
@@ -66,10 +70,11 @@ def grouped_allgather(
         For each tensor, the concatenation of all ranks' tensors along dimension 0.
     """
     engine = engine_of(process_set)
-    lengths: list[list[int]] = []
+    lengths: list[list[int]] = []  # The forward pass fills in each tensor's number of rows on each rank.
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         means = grouped_allreduce(grads, op=Average, process_set=process_set)
+        # An input's gradient is the block of rows that this rank has contributed to the output.
         rank = engine.transport.rank
         return [
             mean.narrow(0, sum(row_counts[:rank]), row_counts[rank])
@@ -175,7 +180,7 @@ def _splits(tensor: Tensor, splits: Splits, ranks: int) -> list[int]:
     if not tensor.dim():
         raise ValueError("alltoall: a tensor without dimensions was given; pass x.reshape(1)")
     given = torch.as_tensor([] if splits is None else splits).cpu()
-    if not given.numel():
+    if not given.numel():  # Without splits, every rank gets the same number of rows.
         if entries % ranks:
             raise ValueError(
                 f"alltoall: {entries} entries cannot be shared out evenly to {ranks} ranks; give splits"
@@ -204,6 +209,7 @@ def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: Process
     row_size = tensor.shape[1:].numel()
 
     def carry() -> tuple[Tensor, Tensor]:
+        # Exchange the row counts first, so that each rank can allocate its result.
         incoming = np.zeros_like(counts)
         transport.alltoall(counts, incoming)
         result = tensor.new_empty((int(incoming.sum()), *tensor.shape[1:]))
@@ -236,26 +242,33 @@ def alltoall(
 
     Args:
         tensor: The rows to send, ordered by destination.
-        splits: The number of rows for each rank. None splits them evenly.
+        splits: The number of rows for each rank. Rows beyond their sum are not sent. None splits evenly.
         name: The name that matches the ranks' calls. None matches them by order.
         process_set: The ranks that take part.
 
     Returns:
         The received rows. If ``splits`` is given, a pair of those and the number from each rank.
     """
+    # The forward pass puts one tensor here: the number of rows that it has received from each rank.
     received_counts: list[Tensor] = []
+    input_shape = tensor.shape
 
     def call(given: Sequence[Tensor]) -> list[Tensor]:
+        """Run the forward pass. ``given`` is ``[tensor]``."""
         result, counts = engine_of(process_set).run(_alltoall(given[0], splits, name, process_set))
         received_counts.append(counts)
         return [result]
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
+        """Run the backward pass, which returns each received row's gradient to the rank that sent the row."""
         sent_grad, _ = alltoall(grads[0], received_counts[0], process_set=process_set)
-        unsent_grad = sent_grad.new_zeros((shape[0] - len(sent_grad), *shape[1:]))
+
+        # The splits may add up to fewer rows than the input has. Its last rows are then never sent, so their
+        # gradient is zero.
+        unsent_rows = input_shape[0] - len(sent_grad)
+        unsent_grad = sent_grad.new_zeros((unsent_rows, *input_shape[1:]))
         return [torch.cat([sent_grad, unsent_grad])]
 
-    shape = tensor.shape
     (result,) = differentiable(call, gradient, [tensor])
     return result if splits is None else (result, received_counts[0])
 
@@ -275,6 +288,7 @@ def sparse_allreduce_async(
         A function that waits and returns the coalesced result.
     """
     coalesced = tensor.coalesce()
+    # The allgather concatenates along dimension 0, so the indices are sent as (entries, sparse dimensions).
     parts = [coalesced.indices().t().contiguous(), coalesced.values().contiguous()]
     request = grouped_allgather_async(parts, None if name is None else f"{name}.sparse", process_set)
 

@@ -1,4 +1,9 @@
-"""The bucketed gradient allreduce of DistributedOptimizer, overlapped with the backward pass."""
+"""The bucketed gradient allreduce of DistributedOptimizer, overlapped with the backward pass.
+
+An exchange reduces all gradients once. A layout is the assignment of the parameters to buckets. A request's
+facts are the metadata that must match on all ranks. A rank has "joined" if it has run out of data and called
+``join()``, from where it contributes zeros to the other ranks' exchanges.
+"""
 
 import os
 import warnings
@@ -86,7 +91,9 @@ class GradientReducer:
         self.weight: float | None = None
         self.sees_steps = False
         self._synchronized = False
+        """Whether :meth:`synchronize` has ended since the last exchange."""
         self._layouts: int = 0
+        # Checksums from the last exchange, which reveal later changes.
         self._parameters_at_exchange = 0
         self._gradients_at_exchange = 0
         self.buckets = Buckets(self, passes)
@@ -153,6 +160,7 @@ class GradientReducer:
         self._engine = engine
         self._number = next(engine.optimizers)
         self._layouts = 0
+        # The buffers of the buckets that are reduced in shared memory, by bucket number.
         self._common: dict[int, SharedBuffers] = {}
         route = self._compression.route if isinstance(self._compression, Encoding) else Route()
         self._reductions = RevocableReductions(
@@ -168,6 +176,7 @@ class GradientReducer:
         self.buckets.forget()
 
     def _follow_engine(self) -> None:
+        """Attach to the process set's engine if a restart has replaced it."""
         if (engine := engine_of(self._options.members)) is not self._engine:
             self._attach(engine)
 
@@ -180,8 +189,9 @@ class GradientReducer:
             is_tuned = self._tuning is not None
             settings = options.op.name, wire_format, self._sparse_as_dense, self._overlap, is_tuned
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
-            loaded = self._reductions.loaded
-            resumed = "exchanges in the loaded compression state", loaded[0].exchanges if loaded else 0
+            loaded = self._reductions.loaded  # (saved residuals, parameters), or None
+            loaded_exchanges = loaded[0].exchanges if loaded else 0
+            resumed = "exchanges in the loaded compression state", loaded_exchanges
             self._run_collectively(
                 "layout", self._lay_out, ("parameters", kinds), ("options", settings), resumed
             )
@@ -207,10 +217,12 @@ class GradientReducer:
         self._follow_engine()
         self.follow()
 
+        # 1. Reduce the gradients, unless the backward pass or an earlier call has done so.
         was_exchanged = buckets.exchanged
         edited = buckets.edited
         if was_exchanged:
             self._agree_on_layout()
+            # The script has cleared the reduced gradients, so error feedback must not count them as applied.
             if edited and not any(is_nonzero(param.grad) for param in buckets.parameters):
                 self._reductions.discard()
         else:
@@ -218,11 +230,13 @@ class GradientReducer:
                 warnings.warn(_EDITED_TOO_EARLY.format(buckets.passes), RuntimeWarning, stacklevel=4)
             self.exchange()
 
+        # 2. Reduce again if the script has since changed the gradients differently on different ranks.
         # With overlap, a rank that had no backward pass must compare too, as the others do.
         if (was_exchanged or self._overlap) and self._ranks_differ(edited=was_exchanged and edited):
             if op not in _IDEMPOTENT:
                 warnings.warn(_SUMMED_TWICE.format(op.name), RuntimeWarning, stacklevel=4)
             buckets.forget()
+            # send() refuses to sum gradients that are marked as added. Here, a sum only gets the warning.
             buckets.added = op in _IDEMPOTENT
             self.exchange()
         self._synchronized = True
@@ -254,6 +268,7 @@ class GradientReducer:
         self._reductions.end()
         self._synchronized = False
 
+        # Tell the step hook whether to correct the coming step, and how far the guard has reduced that.
         if self.compensation is not None:
             self.compensation.due = self._method is not None or self._corrected
             self.compensation.halvings = self._guard.halvings
@@ -272,6 +287,7 @@ class GradientReducer:
         if self._sparse and self.weight is not None:
             total = np.array([self.weight], np.float64)
             self._run_collectively("weights", partial(self._engine.transport.allreduce, total))
+            # This rank's weight over the mean weight, which turns the plain average into a weighted one.
             share = self.weight * self._engine.transport.size / float(total[0]) if total[0] else 0.0
 
         for number, parameter in enumerate(self._sparse):
@@ -340,7 +356,8 @@ class GradientReducer:
         order = agree_on_order(self._engine.transport, self.buckets.arrived, len(parameters))
 
         # A worker that joins an elastic run must not correct its steps if the others' loaded state does not.
-        is_sparse = (p.grad is not None and p.grad.is_sparse for p in parameters)
+        # The maximum is a logical OR over the ranks: of "does not correct", and of "is sparse" per parameter.
+        is_sparse = (param.grad is not None and param.grad.is_sparse for param in parameters)
         flags = np.array([not self._corrected, *is_sparse], np.uint8)
         self._engine.transport.allreduce(flags, "max")
         self._corrected = not flags[0]
@@ -351,6 +368,7 @@ class GradientReducer:
         self._sparse = [parameters[number] for number in unbucketed]
         self._laid_out = True
         self._order = [parameters[number] for number in order if number not in unbucketed]
+        # A resumed run takes the saved order if it can, so that the saved codec states fit the buckets.
         if (loaded := self._reductions.loaded) is not None:
             saved, numbered_parameters = loaded
             saved_order = [param for bucket in saved.layout(numbered_parameters) for param in bucket]
@@ -363,6 +381,8 @@ class GradientReducer:
         self._common.clear()
         for bucket in buckets:
             if isinstance(self._compression, Encoding):
+                # Each rank carries over this share of what a codec decodes for a parameter without any
+                # gradient. The next mean or sum over the ranks then restores the whole value.
                 bucket.share = 1.0 if self._options.op is Average else 1 / self._engine.transport.size
             flat = bucket.flat
             if self._is_plain_sum and flat.is_cpu and flat.dtype == torch.float32 and len(flat) > SMALL:
@@ -380,12 +400,13 @@ class GradientReducer:
         options = self._options
         factor = options.factor(self._engine.transport.size) if self._is_plain_sum else 1.0
         if isinstance(self._groups, Sequence):
+            # With a size limit of 0, no two groups share a bucket.
             return pack_buckets(grouped(parameters, self._groups), 0, dtype, factor)
 
         bucket_bytes = int(os.environ.get("HOROVOD_FUSION_THRESHOLD", BUCKET_BYTES))
         if self._tuning is not None:
             bucket_bytes = self._tuning.size
-        if self._groups:
+        if self._groups:  # the number of buckets
             bucket_bytes = sum(p.numel() * p.element_size() for p in parameters) // self._groups
         return pack_buckets([[parameter] for parameter in parameters], bucket_bytes, dtype, factor)
 
@@ -408,13 +429,14 @@ class GradientReducer:
     def send(self, bucket: Bucket) -> BucketWait:
         """Submit a bucket's reduction, and return a function that waits for it."""
         operation = f"gradients {self._name}"
-        if self.buckets.added:
+        if self.buckets.added:  # Local gradients were accumulated on top of reduced ones.
             if self._options.op not in _IDEMPOTENT:
                 raise AssertionError(
                     f"Gradients were computed more than {self.buckets.passes} times before step() or "
                     "synchronize(), and those of all ranks would be summed again: give DistributedOptimizer "
                     "backward_passes_per_step, or op=Average"
                 )
+            # The suffix makes the request fail if only some ranks are in this situation.
             operation += ", added to exchanged ones,"
         facts: Facts = (
             ("operation", operation),
@@ -425,12 +447,18 @@ class GradientReducer:
         if self._is_per_tensor:
             return self._send_compressed_tensors(bucket, facts)
 
+        # The first bucket starts an exchange, in which the ranks agree on the outcome of the previous one.
         previous = Outcome.APPLIED
         if self._encoded and bucket.number == 0:
             previous = self._reductions.begin()
         return self._submit(bucket, facts, partial(self._reduce_bucket, bucket, self.weight, previous))
 
     def _submit(self, bucket: Bucket, facts: Facts, carry: Callable[[], None]) -> BucketWait:
+        """Submit ``carry``, which reduces the bucket. Without a background thread it runs only when awaited.
+
+        The returned function waits, and returns each rank's ``bucket.kinds``: a text that says for each
+        parameter whether its gradient is sparse, dense or missing.
+        """
         engine = self._engine
         name = f"gradients {self._name}, bucket {bucket.number}"
         request = CollectiveRequest(name, facts, carry, own=bucket.kinds, sequence=self._sequence)
@@ -461,7 +489,7 @@ class GradientReducer:
         compressed = [compressor.compress(gradient.detach()) for gradient in gradients]
         tensors = [tensor.detach().contiguous() for tensor, _ in compressed]
         for tensor in tensors:
-            sendable(tensor)
+            sendable(tensor)  # raises ValueError for an unsupported tensor
         carry = partial(self._reduce_tensors, tensors, self.weight)
         wait = self._submit(bucket, (*facts, *shape_facts(kinds_of(tensors))), carry)
 

@@ -1,4 +1,7 @@
-"""The memberships of a Horovod script, which lives longer than any one call of its elastic function."""
+"""The memberships of a Horovod script, which lives longer than any one call of its elastic function.
+
+A membership decides which workers take part in a job. Each group of ranks that it forms is a generation.
+"""
 
 from __future__ import annotations
 
@@ -79,12 +82,14 @@ class ScriptMembership(Membership):
         return self._generation is not None and self._generation.transport is transport
 
     def form(self) -> Generation:
+        """Return the open generation for a call's first attempt if it is intact, and else form a new one."""
         reusable = self._reusable
         self._reusable = False
         if reusable and self._generation is not None and not self.broken:
             return self._generation
         while True:
             self._generation = generation = self.store.form()
+            # Exit handlers run last in, first out, so this one must be registered after the connections'.
             atexit.unregister(self._at_exit)
             atexit.register(self._at_exit)
             with suppress(DeadRanksError):
@@ -92,6 +97,10 @@ class ScriptMembership(Membership):
                 return generation
 
     def _compare_calls(self, transport: Transport) -> None:
+        """Set :attr:`starting` from the number of elastic calls that each rank has begun (collective).
+
+        Raises RunEndedError if this rank was at the end of a call, and others have begun the next.
+        """
         calls = allgather_integers(transport, self.calls)[:, 0]
         starting = transport
         if calls.any() and not calls.all():
@@ -148,6 +157,7 @@ class ScriptMembership(Membership):
         self.close()
 
     def _finished_together(self) -> bool:
+        """Try to end the run together with the other workers, and return whether that has worked."""
         with suppress(TransportError):
             if not self.broken:
                 self.store.finish()

@@ -98,10 +98,10 @@ class Neighbourhood:
         has_state: bool = True,
     ) -> None:
         self._parameters = parameters
-        self._block = 0
+        self._block = 0  # the gradient elements that share a scale, or 0 if no gradients are mixed
         self._steps = 0
         self._votes = np.zeros(2, np.int64)
-        self._vote = list[Request]()
+        self._vote = list[Request]()  # the allreduce of _votes, while it is in flight
         self._watch = UseWatch("DistributedOptimizer", DROPS_RANK)
         self._empty = not any(parameter.numel() for parameter in parameters)
 
@@ -141,7 +141,7 @@ class Neighbourhood:
         if not self._vote:
             return
         self._vote.pop().wait()
-        if self._votes[0] != ~self._votes[1]:
+        if self._votes[0] != ~self._votes[1]:  # The least digest differs from the greatest.
             if serve and not self._empty:
                 if self._block:
                     self._mixed_gradients(self._block)
@@ -158,6 +158,7 @@ class Neighbourhood:
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad.copy_(mixed)
             elif parameter.grad is not None or mixed.any():
+                # A sparse gradient becomes dense. A missing one stays None unless a neighbour sent values.
                 parameter.grad = torch.empty_like(parameter).copy_(mixed)
 
     def _mixed_gradients(self, block: int) -> list[Tensor]:
@@ -170,6 +171,7 @@ class Neighbourhood:
             pieces += gradient.reshape(-1), gradient.new_zeros(padding)
         flat = concatenate(pieces)
 
+        # This mixes in place. flat[None] is (1, elements): a row for this rank's only node of the graph.
         self._gradients.mix(flat[None], self._gossip.schedule.matrix(self._steps), self._steps)
         parts = torch.split(flat, [len(piece) for piece in pieces])[::2]  # Every second piece is padding.
         return [part.view_as(param) for part, param in zip(parts, self._parameters, strict=True)]

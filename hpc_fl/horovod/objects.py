@@ -40,7 +40,9 @@ def broadcast_parameters(
     if is_waiting():  # The elastic state brings the values.
         return
     pairs = sorted(params.items()) if isinstance(params, Mapping) else list(params)
+    # An entry is (name, tensor), or a bare tensor from model.parameters().
     tensors = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
+
     in_flight = []
     with torch.no_grad():
         for number, tensor in enumerate(entry for entry in tensors if isinstance(entry, Tensor)):
@@ -49,7 +51,7 @@ def broadcast_parameters(
             in_flight.append((tensor, contiguous, request))
         for tensor, contiguous, request in in_flight:
             engine_of(process_set).wait(request)
-            if contiguous.data_ptr() != tensor.data_ptr():
+            if contiguous.data_ptr() != tensor.data_ptr():  # contiguous() has made a copy
                 tensor.copy_(contiguous)
 
 
@@ -87,6 +89,7 @@ def broadcast_optimizer_state(
         zeros = tree_map_only(Tensor, lambda one: torch.zeros_like(one, device="cpu"), root_state["state"])
         optimizer.load_state_dict({**root_state, "state": zeros})
 
+    # Then fill the tensors in place: state_dict() returns the optimiser's own tensors, and no copies.
     broadcast_parameters(tree_leaves(optimizer.state_dict()["state"]), root_rank)
     give_placeholders(optimizer)
 
@@ -112,6 +115,7 @@ class _Unpickler(pickle.Unpickler):
         super().__init__(file)
 
     def find_class(self, module: str, name: str) -> Any:
+        # A pickled tensor is rebuilt by this function of torch's, which takes no map_location.
         if (module, name) == ("torch.storage", "_load_from_bytes") and self._senders_gpu is not None:
             return self._load_storage
         return super().find_class(module, name)
@@ -183,6 +187,8 @@ def broadcast_state(
     if rank() != root_rank:
         tree = json.loads(_broadcast_bytes(bytearray(), root_rank, global_process_set))
         return Decoder(own or {}, lambda data: broadcast_(data, root_rank)).decode(tree)
+
+    # The root sends the structure as JSON, and then each tensor in the order in which the decoder asks.
     encoder = Encoder(own or {})
     text = json.dumps(encoder.encode(value, where))
     _broadcast_bytes(bytearray(text.encode()), root_rank, global_process_set)

@@ -44,10 +44,13 @@ class _Distributed(Optimizer):
     """An optimiser mixin that reduces the gradients over all ranks before the user's optimiser steps."""
 
     _wrapper_args: tuple[Any, ...]
-    """The arguments of :class:`GradientReducer` after the parameters."""
+    """GradientReducer's arguments: (compression, options, passes, groups, sparse_as_dense, overlap)."""
     _given: Optimizer
+    """The user's original optimiser, which shares its state with this one."""
     _exchanged: GradientReducer | None = None
+    """The reducer, once :attr:`_gradients` has created it."""
     _compensating: RemovableHandle | None = None
+    """The handle of the step hook that compensates for the delay of error feedback."""
     _should_synchronize = True
 
     @property
@@ -179,10 +182,11 @@ class _Distributed(Optimizer):
         compression = self._wrapper_args[0]
         job = self._job()
         saved_description = saved_compression(state)
+        # Whether and how steps are corrected follows the saved run, and not the defaults of a new one.
         if isinstance(compression, Compensated) and saved_description.startswith(Compensated.__name__):
             method = saved_compression(state, METHOD) or saved_description
             compression = self._resumed(compression, method)
-            job[COMPRESSION] = saved_description
+            job[COMPRESSION] = saved_description  # so that from_dict accepts another method's state
         elif isinstance(compression, Encoding):
             was_corrected = compression.compensates and saved_compression(state, METHOD) == CORRECTED
             compression = replace(compression, corrected=was_corrected and is_supported(self._given))
@@ -201,11 +205,13 @@ class _Distributed(Optimizer):
         return compression.using(method.for_optimizer(self._given))
 
     def _job(self) -> dict[str, object]:
+        """Return the properties that a saved compression state must share with this optimiser."""
         compression = self._wrapper_args[0]
         return {
             "the number of ranks": size(),
             "the rank": rank(),
             COMPRESSION: repr(compression) if isinstance(compression, Encoding) else "no codec",
+            # [1:] omits the dtype, and keeps the shape and any unusual strides.
             "the parameters' layout": [list(layout_of(parameter)[1:]) for parameter in parameters_of(self)],
         }
 
@@ -265,7 +271,8 @@ def _check_names(optimizer: Optimizer, named: Iterable[tuple[str, Tensor]] | Non
             f"Parameter names in named_parameters must be unique. Found duplicates: {few(duplicates)}"
         )
     named_ids = {id(parameter) for _, parameter in pairs}
-    if unnamed := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in named_ids]:
+    optimized = [param for group in optimizer.param_groups for param in group["params"]]
+    if unnamed := [param for param in optimized if id(param) not in named_ids]:
         shapes = few([tuple(parameter.shape) for parameter in unnamed])
         raise ValueError(
             "named_parameters was specified, but one or more model parameters were not named: those of "
@@ -326,6 +333,7 @@ class _Wrapper(Optimizer):
         return _wrapped, (plain, self._mixin, self._wrapper_args, vars(self).get("_neighbours"))
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        # A scheduler of the original optimiser warns unless this flag shows that a step has come first.
         self._given._opt_called = True
         for gradient in (param.grad for param in parameters_of(self) if param.grad is not None):
             vars(gradient)["applied_version"] = gradient._version  # An elastic commit need not copy it.
@@ -469,7 +477,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         return _wrapped(optimizer, WithNeighbours, mixer_args, mixer)
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())
-        return _wrapped(optimizer, _WithAdasum, () if compression is Compression.none else (compression,))
+        adasum_args = () if compression is Compression.none else (compression,)
+        return _wrapped(optimizer, _WithAdasum, adasum_args)
 
     options = ReduceOptions(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
     if overlap is None:

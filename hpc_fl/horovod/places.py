@@ -1,6 +1,7 @@
 """Queries of this process's rank and placement, and of the available backends.
 
-The rank and size queries raise ValueError before ``init``.
+The rank and size queries raise ValueError before ``init``. A worker that waits to enter an elastic job
+reports itself as the last rank. ``world().places`` has a row (local rank, local size) for each rank.
 """
 
 from hpc_fl.comm import runtime

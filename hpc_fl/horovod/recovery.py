@@ -2,6 +2,10 @@
 
 The state's handlers keep the saved objects, because scripts may bring handlers of their own. The replicas
 record which commit each rank has saved, and so decide from which rank the others load their state.
+
+A generation is one group of ranks, and an attempt is one run of the function in a generation. ``_group`` is
+the membership on the store backend, where workers can join, and None on all other backends. A commit returns
+a verdict, which says whether newcomers wait and whether the run must stop.
 """
 
 from __future__ import annotations
@@ -85,10 +89,12 @@ class ElasticCall(Generic[T]):
 
         if error is None:
             return self._result
+
         vars(error)["left_elastic_call"] = True  # If the script does not catch it, guard.drops_out applies.
         if group is not None:
             group.interrupted = True
             if isinstance(error, RunEndedError):
+                # Leave the last commit in the state, for a script that catches the exception.
                 group.close()
                 self._ask_state("_reconnect")
                 self._state.restore()
@@ -96,6 +102,7 @@ class ElasticCall(Generic[T]):
         raise error
 
     def _membership(self) -> Membership:
+        """Return the membership that forms this call's generations, which depends on the backend."""
         transport = world().transport
         group = self._group
         if group is None:
@@ -116,6 +123,10 @@ class ElasticCall(Generic[T]):
         return getattr(self._state, method, lambda: None)()
 
     def _attempt(self, attempt: Attempt) -> T:
+        """Resume from the newest commit, and call the function in one generation.
+
+        The loop tries again after DeadRanksError and NewcomersWaitError. _Escape ends it.
+        """
         threading.excepthook = self._thread_hook  # A failure in one of the script's threads is no fault.
         self._turn = attempt
         self._verdict = Verdict()
@@ -134,6 +145,7 @@ class ElasticCall(Generic[T]):
             raise
         except (HorovodInternalError, DeadRanksError) as error:
             self._error = error
+            # Without a lost rank, the script itself may be wrong. Count those failures, to limit the retries.
             is_fault = attempt.membership.broken or any(engine.lost for engine in world().engines.values())
             if not (is_fault or isinstance(error, DeadRanksError)):
                 self._repeats += 1
@@ -146,12 +158,14 @@ class ElasticCall(Generic[T]):
 
     def _check_ranks(self, attempt: Attempt, group: ScriptMembership) -> None:
         """Raise ConfigError if this rank's state cannot be sent, or does not fit that of the survivors."""
+        # A worker that has not `tried` counts as a newcomer when the ranks judge a failure.
         attempt.failures.tried = self._has_state or group.calls > 1
         facts = {"number of calls of elastic functions": group.calls} | (self._ask_state("_describe") or {})
         reports = allgather_json(attempt.transport, [group.calls, self._has_state, facts])
 
         # The reference is a rank with the most calls, and among those one that has the state.
-        expected: Mapping[str, object] = max(reports, key=lambda one: one[:2])[2]
+        reference_report = max(reports, key=lambda one: one[:2])
+        expected: Mapping[str, object] = reference_report[2]
         for name in {**expected, **facts}:
             if facts.get(name) != expected.get(name):
                 attempt.failures.tried = False
@@ -167,7 +181,10 @@ class ElasticCall(Generic[T]):
         transport = attempt.transport
         is_first = self._is_first
         self._is_first = False
+        # The newest commit, with its round and the ranks that hold it, or None if there is no commit yet.
         choice = attempt.replicas.locate(transport, attempt.generation).choice
+
+        # A first attempt on the ranks of init() needs only the sync below.
         if not is_first or transport is not world().transport:
             source = 0 if choice is None else choice.holders[0]
             # Handlers load from rank 0, so the source is rank 0 of a temporary world.
@@ -176,7 +193,7 @@ class ElasticCall(Generic[T]):
                 self._state._share_gradients(keep_own=transport.rank in choice.holders)
             if choice or not is_first:
                 self._state.restore()
-            if source:
+            if source:  # Load from the source, then return to the true order of the ranks.
                 self._state.sync()
                 self._restart(transport)
             self._report(transport)
@@ -193,6 +210,7 @@ class ElasticCall(Generic[T]):
         self._ask_state("_reconnect")
 
     def _report(self, transport: Transport) -> None:
+        """On rank 0, warn of the error that has ended the last attempt, if any."""
         error = self._error
         self._error = None
         if error is not None and transport.rank == 0:
@@ -218,11 +236,13 @@ class ElasticCall(Generic[T]):
         """Record that the state has been saved. It is collective only where workers can join."""
         snapshot = Snapshot(self._commits)
         if self._group is None:
+            # Over a transport of this rank alone, the commit communicates with nobody.
             return replace(self._turn, transport=solo()).commit(snapshot)
         verdict: Verdict = _together("commit", partial(self._turn.commit, snapshot))
         return verdict
 
     def _obey(self) -> None:
+        """Interrupt the script's function if the last commit's verdict is to stop, or to admit newcomers."""
         if self._verdict.stop is not None:
             raise _Escape(stop_together(self._turn.membership, self._verdict.stop))
         if self._verdict.newcomers:

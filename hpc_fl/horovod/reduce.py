@@ -63,6 +63,7 @@ def _allreduce(
         elif len(inputs) == 1:
             allreduce_into(engine, inputs, outputs, options)
         else:
+            # One fused allreduce for each dtype. Unlike a set, a dict has the same order on all ranks.
             for dtype in dict.fromkeys(tensor.dtype for tensor in inputs):
                 indices = [index for index, tensor in enumerate(inputs) if tensor.dtype == dtype]
                 allreduce_into(engine, [inputs[i] for i in indices], [outputs[i] for i in indices], options)
@@ -91,7 +92,7 @@ def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> 
     """Raise Horovod's errors unless Adasum gets floats, the global set and a power-of-two number of ranks."""
     if members is not global_process_set:
         raise NotImplementedError("Adasum works on all ranks only, not on a process set")
-    if ranks & (ranks - 1):
+    if ranks & (ranks - 1):  # This is 0 only for a power of two.
         raise NotImplementedError(f"Adasum needs a power of two ranks, not {ranks}")
     if not all(tensor.is_floating_point() for tensor in tensors):
         raise HorovodInternalError("Adasum adds floating-point tensors only")
@@ -130,6 +131,7 @@ def _differentiable_allreduce(
 def _options(
     average: bool | None, op: int | None, before: float, after: float, members: ProcessSet
 ) -> ReduceOptions:
+    """Resolve Horovod's ``average`` and ``op``. ``before`` and ``after`` are the pre- and postscale."""
     if average is not None and op is not None:
         raise ValueError("The op parameter supersedes average. Please provide only one of them.")
     if average is not None:

@@ -40,6 +40,8 @@ class CollectiveRequest:
         of_facts: The digest of ``facts``, if it is already known.
         own: Text that may differ between ranks. After completion, ``everyone`` has each participant's.
         sequence: If not empty, all ranks submit the requests with this label in the same order.
+        single: Whether the caller gets the result's only tensor instead of a list.
+        waiting: The engine's function that waits for a started request. :meth:`wait` clears it.
     """
 
     name: str
@@ -56,6 +58,7 @@ class CollectiveRequest:
 
     def __post_init__(self) -> None:
         facts_digest = digest(self.facts) if self.of_facts is None else self.of_facts
+        # If this digest is equal on all ranks, the engine executes the request without comparing details.
         self.digest = digest(self.name + self.own) ^ facts_digest
         self.everyone: Sequence[str] = (self.own,)
 

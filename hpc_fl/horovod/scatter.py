@@ -31,6 +31,7 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceO
         parts = torch.tensor_split(prescaled, transport.size)  # the first ranks get the remainder
         counts = [part.numel() for part in parts]
 
+        # Every rank sends its part r to rank r, which sums the parts that it receives.
         local_part = parts[transport.rank]
         received = prescaled.new_empty((transport.size, *local_part.shape))
         transport.alltoallv(prescaled, counts, received, [local_part.numel()] * transport.size)

@@ -14,7 +14,7 @@ class Waiting(NamedTuple):
 
     Attributes:
         name: The request's name.
-        sequence: See :class:`hpc_fl.horovod.request.CollectiveRequest`.
+        sequence: If not empty, all ranks must submit the requests with this label in the same order.
         overdue: Whether it has waited for longer than :func:`stall_limit`.
     """
 
@@ -49,6 +49,7 @@ def find_stall(queues: Mapping[int, Sequence[Waiting]]) -> str | None:
                 "repeat a batch on all ranks, or pass overlap=False, which sends nothing before step()."
             )
 
+    # A request that is in every queue is about to run, however long it has waited.
     common = set.intersection(*({request.name for request in queue} for queue in queues.values()))
     if any(request.overdue and request.name not in common for queue in queues.values() for request in queue):
         names = {rank: queue[0].name for rank, queue in queues.items() if queue}

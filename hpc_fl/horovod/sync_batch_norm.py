@@ -29,6 +29,7 @@ class SyncBatchNorm(_BatchNorm):
 
         reduced_dims = [dimension for dimension in range(x.dim()) if dimension != 1]
         x_fp32 = x.float()
+        # One allreduce gives each channel's sum and, as its last element, the number of values per channel.
         count = torch.full((1,), float(x.numel() // x.shape[1]), dtype=torch.float32, device=x.device)
         sums = allreduce(torch.cat([x_fp32.sum(reduced_dims), count]), op=Sum)  # (channels + 1,)
         count = sums[-1].detach()
@@ -36,6 +37,7 @@ class SyncBatchNorm(_BatchNorm):
         centred = x_fp32 - (sums[:-1] / count).view(shape)
         # Use the centred values, because E[x^2] - E[x]^2 loses precision.
         variance = allreduce(centred.square().sum(reduced_dims), op=Sum) / count
+        # As in torch, the running variance is the unbiased one: variance * count / (count - 1).
         self._update_running_stats(
             (sums[:-1] / count).detach(), (variance * (count / (count - 1).clamp(min=1))).detach()
         )

@@ -77,6 +77,7 @@ class _Differentiable(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
+        # The arguments `call` and `gradient` of forward() have no gradient.
         return None, None, *ctx.gradient([grad.contiguous() for grad in grads])
 
 

@@ -142,6 +142,7 @@ class HorovodWorld:
 
         members.process_set_id = set_id = next(iter(self.ids))
         included = self.transport.rank in ranks
+        # A split is collective, so the other ranks form a group too, and close it at once.
         group = self.transport.split(0 if included else 1)
         self.sets[ranks] = members
         if included:
@@ -221,6 +222,7 @@ def init(
         return
     script_excepthook = threading.excepthook
     timeout = stall_limit()
+    # A ticket in the environment makes this process a worker of an elastic job on the store backend.
     if (ticket := Ticket.from_environment()) is not None and not comm:
         group = ScriptMembership(admit(ticket, timeout=timeout), shutdown)
         try:
@@ -238,14 +240,16 @@ def init(
 def _init_worker(group: ScriptMembership, process_sets: Sequence[ProcessSet] | str) -> None:
     """Initialise a worker of the store backend: a founder with its peers, and a newcomer alone."""
     ticket = group.store.ticket
+    # A founder has a slot from the launcher. It tries again whenever a peer dies during the start.
     while ticket.slot is not None and not ticket.spare:
         group.form()
-        if group.starting is None:
+        if group.starting is None:  # Rank 0 is already in its elastic function, so enter as a newcomer.
             break
         with suppress(DeadRanksError):
             begin(group.starting, process_sets, group)
             return
 
+    # A newcomer gets a world of its own, whose engine refuses collectives until it enters the job.
     job_size = group.store.wait_for_start()
     is_joiner = ticket.slot is None and not ticket.spare
     # At least 2, so that the provisional rank, which is the last, is not 0.
@@ -373,7 +377,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
 def remove_process_set(process_set: ProcessSet) -> bool:
     """Unregister a process set. Every rank must call this. Returns False for the global or an unknown set."""
     set_id = process_set.process_set_id
-    if not set_id or _Current.world is None:
+    if not set_id or _Current.world is None:  # The global set has the id 0.
         return False
     _Current.world.sets.pop(tuple(process_set.ranks or ()))
     if (engine := _Current.world.engines.pop(set_id, None)) is not None:
