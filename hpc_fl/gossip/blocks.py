@@ -40,6 +40,7 @@ def with_neighbours_together(
     rounds = list(period)
 
     def traffic(placement: Placement) -> tuple[int, int]:
+        """Return the models sent between machines, and between ranks. The first number counts more."""
         sent = [models_sent(placement, edges) for edges in rounds]
         senders, receivers = np.concatenate(sent, axis=1)
         return int(np.count_nonzero(machine[senders] != machine[receivers])), len(senders)
@@ -83,11 +84,15 @@ def _blocks(loads: Integers, machine: Integers) -> Placement:
         machine = machine[:parties]
         cuts = list(range(parties + 1))
     else:
+        # Lay the loads end to end, and divide that line evenly. A party goes where its middle lies.
         middles = np.cumsum(loads) - loads / 2
         even_cuts = np.searchsorted(middles, np.arange(1, ranks) * loads.sum() / ranks)
         cuts = [0]
         for rank, cut in enumerate(even_cuts, 1):
-            cuts.append(min(max(int(cut), cuts[-1] + 1), parties - ranks + rank))  # No run is empty.
+            # No run may be empty: neither the one before this cut, nor those of the remaining ranks.
+            earliest = cuts[-1] + 1
+            latest = parties - ranks + rank
+            cuts.append(min(max(int(cut), earliest), latest))
         cuts.append(parties)
 
     ranks_by_machine = np.argsort(machine, kind="stable").tolist()

@@ -8,6 +8,9 @@ copy h_i and z_i = sum_j w_ij (h_j - h_i)::
     h_i = h_i + q_i
     z_i = z_i + sum_j w_ij q_j - (1 - w_ii) q_i
     x_i = x_i + gamma z_i
+
+The public copy is what the neighbours know of x_i, and z_i is called the pull. A payload's *energy share* is
+the part of ||x_i - h_i||^2 that it removes. The default gamma is proportional to that share.
 """
 
 from collections.abc import Callable, Mapping
@@ -82,7 +85,9 @@ class ChocoMixer(EncodedMixer):
     ) -> None:
         super().__init__(transport, ledger, placement, codec, step)
         self._requested_step = step
+        # The stable gamma per unit of energy share.
         self._reach: float | None = None
+        # Whether gamma follows measurements at all, whether this call measures, and whether it sets gamma.
         self._adapts = self._measures = self._chooses = False
         self._kept: dict[int, _NodeState] = {}
         self._matrix: MixingMatrix | None = None
@@ -143,6 +148,7 @@ class ChocoMixer(EncodedMixer):
         for row, payload in enumerate(own):
             if payload is not None:
                 reading = self.codec.read(payload, as_array(rows[row]))
+                # To choose gamma between two measurements, a node without a saved energy measures it now.
                 measures = self._measures or (self._chooses and not kept[row].energy.any())
                 before = self._energy(rows[row], kept[row]) if measures else 0.0
                 # h_i += q_i. The sender applies the decoded payload, as its neighbours do, so all copies
@@ -166,7 +172,8 @@ class ChocoMixer(EncodedMixer):
 
         # x_i += gamma z_i. The columns of W sum to 1, so the z_i sum to 0 and the mean is preserved.
         for row, pull in enumerate(pulls):
-            pull.move(rows[row] if own[row] is not None else None, self.step or 0.0)
+            finite_row = rows[row] if own[row] is not None else None
+            pull.move(finite_row, self.step or 0.0)
 
     def _energy(self, x: Tensor, kept: _NodeState) -> float:
         """Return ||x - h||^2, the squared distance between a row and its public copy."""
@@ -183,6 +190,7 @@ class ChocoMixer(EncodedMixer):
         before, after = table.sum(0).tolist()
         # The share of ||x - h||^2 that the payloads have removed, but no less than the codec guarantees.
         share = max(1 - after / before, self.codec.contraction(n) or 0.0) if before else 0.0
+        # A gamma of 0 would never mix. None makes the next call choose again.
         self.step = min(1.0, share * (self._reach or 0.0)) or None
 
     def agree(self, values: Tensor) -> None:
@@ -231,7 +239,7 @@ class _PullAccumulator:
 
     def take(self, weight: float, reading: Reading) -> None:
         """Compute z += weight * the decoded payload. On the CPU, the addition may wait for the next pass."""
-        weight /= 2
+        weight /= 2  # The buffer holds z / 2.
         if reading.add_part is None or not self._on_host:
             reading.add(weight, self._pull)
             return

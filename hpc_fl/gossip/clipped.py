@@ -38,6 +38,7 @@ class ClippedMixer(DirectMixer):
     def _apply(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
+        # Decode the hosted rows into ``sent`` (B, n), as the neighbours see them. A non-finite row has None.
         readings = [
             None if payload is None else self.codec.read(payload, as_array(x))
             for payload, x in zip(own, rows, strict=True)
@@ -49,6 +50,7 @@ class ClippedMixer(DirectMixer):
                 reading.into(as_array(row))
 
         def take(neighbour: Tensor, receivers: Receivers) -> None:
+            """Move each finite receiver towards a neighbour's decoded row, by a clipped difference."""
             for row, weight in receivers:
                 if own[row] is not None:
                     difference = neighbour - sent[row]
@@ -57,6 +59,7 @@ class ClippedMixer(DirectMixer):
                         clipped_step = min(step, self.radius / max(length, 1e-30))
                         rows[row].add_(difference, alpha=weight * clipped_step)
 
+        # The neighbours on this rank come first, then those on other ranks.
         for payload, row, receivers in zip(own, sent, routes.inside, strict=True):
             if payload is not None:
                 take(row, receivers)

@@ -103,6 +103,7 @@ class SegmentMixer:
 def bind_short_row(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
     """Return receive buffers (sources, n) for a rank's only ``row`` (n > 0), and a kernel that mixes them."""
     slots = np.empty((len(routes.received), row.size), row.dtype)
+    # With one hosted row, each source has a single (row, weight) target.
     source_weights = [source.targets[0][1] for source in routes.received]
     return slots, short_row(row, slots, routes.own[0], source_weights)
 
@@ -134,6 +135,7 @@ class _Mixing:
         self._slots = memory[: -row_count - 1]
         self._mixed = memory[-row_count - 1 : -1]
         self._product = memory[-1]
+        # ceil(n / width) slices of a row.
         self._columns = cut(n, -(-n // width))
 
         self._finite_rows = np.flatnonzero(finite)
@@ -151,6 +153,7 @@ class _Mixing:
         self._mix = self._mix_one if alone else self._mix_several
 
     def run(self) -> None:
+        # The sends run as many columns ahead of the mixing as this rank has receive slots for.
         sources = len(self._routes.received)
         if sources:
             columns_that_fit = len(self._slots) // sources
@@ -198,13 +201,16 @@ class _Mixing:
 
         # If the source sent nothing, the row itself stands in for it.
         row = self._rows[0, column]
-        weight = self._routes.received[0].targets[0][1]
-        self._scale_add(row if np.isnan(slot[0]) else slot, weight, None, slot)
+        _, weight = self._routes.received[0].targets[0]
+        source = row if np.isnan(slot[0]) else slot
+        # row = self-weight * row + weight * source, with the slot as scratch memory.
+        self._scale_add(source, weight, None, slot)
         self._scale_add(row, self._routes.own[0], slot, row)
         self._receives.popleft()
         self._post_receive()
 
     def _mix_several(self, column: slice) -> None:
+        """Sum one column's hosted and received terms in scratch memory, then write the finite rows."""
         block = self._rows[:, column]
         mixed = self._mixed[:, : length(column)]
         self._mix_inside(block, mixed)
@@ -212,6 +218,7 @@ class _Mixing:
         for source in self._routes.received:
             slot, request = self._receives[0]
             wait_all(request)
+            # If the source sent nothing, the NaN marker is still there, and each receiver stands in for it.
             arrived = not np.isnan(slot[0])
             for row, weight in source.targets:
                 self._scale_add(slot if arrived else block[row], weight, mixed[row], mixed[row])

@@ -80,12 +80,14 @@ class DenseMixer(Mixer):
             lengths = (n, itemsize, self._columns.segment)
             self._ledger.add("headers", compare_lengths(self._transport, routes, *lengths))
 
+        # The rows are mixed on their devices (NCCL), in place in host memory, or in a host copy.
         if self._on_device is not None:
             finite = [all_finite(row) for row in rows]
             self._on_device.mix(routes, rows, finite)
         elif rows.is_cpu and not isinstance(rows, MultiDeviceTensor):
             array = rows.numpy()
             finite = self._mix_on_host(array, routes)
+            # A persistent exchange sends a single short row, and never compares lengths.
             if skip_length_check and len(array) == 1 and 0 < nbytes <= self._columns.short:
                 self._prepare_next(array[0], routes)
         else:

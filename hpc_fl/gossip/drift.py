@@ -45,9 +45,9 @@ class DriftWatch:
 
     def __init__(self, warn: Callable[[str], None] = warn_of_drift) -> None:
         self._warn = warn
-        self._excessive = 0.0
-        self._explained = 0.0
-        self._update = 0.0
+        self._excessive = 0.0  # The number of excessive pulls in a row.
+        self._explained = 0.0  # The pull that a sudden rise of the updates accounts for.
+        self._update = 0.0  # The size of the last measured update.
         self._rounds = self._peak_rate = self._baseline = self._initial = 0.0
         self._before: tuple[list[Tensor], list[Tensor]] | None = None
         self._sizes: Tensor | None = None
@@ -100,8 +100,11 @@ class DriftWatch:
         self._initial = self._initial or max(size, _LEAST_SIZE)
         rate = self._peak_rate or 1.0  # Some optimisers have no learning rate.
         limit = max(_GROWTH * self._baseline * rate, _OF_INITIAL * self._initial, _OF_CURRENT * size)
-        if self._rounds > _FIRST_ROUNDS and update > _JUMP * self._update and _OF_UPDATE * update > limit:
-            # Another optimiser enlarges the updates once, whereas those of a diverging run keep growing.
+
+        update_jumped = self._rounds > _FIRST_ROUNDS and update > _JUMP * self._update
+        if update_jumped and _OF_UPDATE * update > limit:
+            # A switch to another optimiser enlarges the updates once, whereas those of a diverging run keep
+            # growing. Only the first jump therefore raises the limit.
             self._explained = self._explained or _OF_UPDATE * update
         self._update = update
         if self._baseline and pull > max(limit, self._explained):
@@ -109,7 +112,7 @@ class DriftWatch:
         else:
             self._excessive = 0
 
-        # Before the first update, a pull may be a mere rounding error.
+        # The first rounds set the baseline. A pull before any update is ignored, as it may be rounding error.
         if self._rounds <= _FIRST_ROUNDS and not self._excessive and (update or self._baseline):
             self._baseline = max(self._baseline, update / rate, pull / rate)
         if not self._baseline:  # Training has not begun.

@@ -83,12 +83,14 @@ class EncodedMixer(Mixer):
         codec = self._prepare(rows, routes, round_)
         columns = self._columns(rows.shape[1])
         ranks = {sent.row: sent.ranks for sent in routes.sent}
-        # A row in several segments is sent whole or not at all, which the first segment cannot tell.
+        # A row is sent completely or not at all. The encoder finds a NaN only in the segment that it is
+        # given, so a row of several segments is checked beforehand.
         finite = [len(columns) == 1 or all_finite(row) for row in rows]
         sends: list[Request] = []
         sizes = self.payload_bytes = [0] * len(rows)
 
         def send(column: slice) -> list[Payload | None]:
+            """Encode and send one segment of every row. Return the payloads, None for a non-finite row."""
             payloads: list[Payload | None] = []
             for row, node in enumerate(self._nodes):
                 payload = None
@@ -99,6 +101,7 @@ class EncodedMixer(Mixer):
                 finite[row] = payload is not None
                 payloads.append(payload)
                 sends.extend(send_gossip(self._transport, self._ledger, payload, ranks.get(row, ())))
+                # Keep the earlier sends moving while the next row is encoded.
                 progress(sends)
             return payloads
 
@@ -170,6 +173,7 @@ class EncodedMixer(Mixer):
         ]
 
         def take(reading: Reading | None, receivers: Receivers) -> None:
+            """Add a payload to each finite receiver. For None, a receiver adds its own payload instead."""
             for row, weight in receivers:
                 receiver_reading = hosted_readings[row]
                 if receiver_reading is not None:
@@ -221,6 +225,8 @@ class DirectMixer(EncodedMixer):
 
 class IncomingPayloads:
     """The incoming payloads of one gossip step, by segment and then in the order of ``routes.received``.
+
+    A :class:`Reading` is a validated payload that can add its decoded values to an array.
 
     ``columns`` are the segments in which a row is sent. None means that it is sent whole.
     """

@@ -59,6 +59,7 @@ def mixing(
     """
     ledger = ledger or Ledger()
     codec = codec or Identity()
+    # A codec lists the methods that suit it, with its default first.
     method = method or next(iter(codec.mixed_by), None)
     if method is None:
         raise CodecError(f"gossip: {codec.name} cannot be mixed; use topk, onebit, bf16 or another")

@@ -161,6 +161,7 @@ class HierarchicalMixer(Mixer):
         sums = {g: self._sum(rows, members[g], g) for g in self._here}
         means = layout_of(rows).empty(len(self._led), dtype=rows.dtype)
         for g, mean in zip(self._led, means, strict=True):
+            # sums[g] is (sum / group size, count), so the factor group size / count gives the mean.
             # The mean of no rows is 0 / 0. It is not finite, so the inner mixer does not send it.
             torch.mul(sums[g][:-1], len(self._groups[g]) / sums[g][-1].cpu(), out=mean)
 
@@ -180,6 +181,7 @@ class HierarchicalMixer(Mixer):
 
     def _sum(self, rows: Tensor, members: Sequence[int], group: int) -> Tensor:
         """Return the sum of the rows ``members`` divided by the group size, then their count: (n + 1,)."""
+        # The count is one more element at the end, so that a single allreduce sums both.
         layout = layout_of(rows) + DeviceLayout.of([(1, parts_of(rows)[-1].device)])
         total = layout.zeros(dtype=rows.dtype)
         for row in members:
@@ -230,6 +232,7 @@ def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]
     present = tuple(tuple(i for i in group if dict(matrix.rows[i]) != {i: 1.0}) for group in groups)
     between = contract_to_groups(matrix, present)
 
+    # Only a hierarchical matrix survives the round trip to groups and back.
     rebuilt_rows = expand_to_nodes(between, present, matrix.size).rows
     for i, (given, rebuilt) in enumerate(zip(matrix.rows, rebuilt_rows, strict=True)):
         if any(abs(given.get(j, 0.0) - rebuilt.get(j, 0.0)) > _CLOSE for j in given.keys() | rebuilt.keys()):

@@ -150,6 +150,8 @@ class LookaheadMixer(EncodedMixer):
         self._squares = {}
         fuses = self._can_fuse(rows, routes)
         self._fuses_selections = fuses and self.codec.selects
+        # Fused 1-bit replaces the whole step, unless a row is not finite. Fused top-k (a codec that
+        # ``selects``) uses the base class's step, with its two passes in _encode and _apply.
         if fuses and not self.codec.selects:
             self._agree_on_rows(rows)
             self._prepare(rows, routes, round_)
@@ -160,8 +162,10 @@ class LookaheadMixer(EncodedMixer):
         return super()._mix(rows, routes, round_)
 
     def _can_fuse(self, rows: Tensor, routes: Routes) -> bool:
+        """Return whether this call can use the two fused passes instead of applying payloads one by one."""
         is_plain_1_bit = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
         is_top_k = type(self.codec) in _TOP_K and len(sections_of(rows.shape[1])) == 1
+        # The kernels need existing public copies, and a neighbour for every node (a self-weight below 1).
         if not ((is_plain_1_bit or is_top_k) and self._kept and rows.numel() and max(routes.own) < 1):
             return False
         return all(len(routes.matrix.sources(node)) <= _MOST_FUSED_SOURCES for node in self._nodes)
@@ -170,7 +174,10 @@ class LookaheadMixer(EncodedMixer):
         """Take 1-bit's fused passes. Return False, with nothing changed or sent, if a row is not finite."""
         backend = backend_of(arrays[0])
         table = SignTable(arrays[0], len(rows), len(routes.received))
+        # Each state is [public, pull, trend, residual].
         states = [[*map(as_array, vars(self._kept[node]).values())] for node in self._nodes]
+
+        # 1. The first pass encodes each d_i into the table.
         for row, (x, (public, _, _, residual)) in enumerate(zip(arrays, states, strict=True)):
             backend.encode_difference(
                 x, public, residual, table.bits[row], table.scales[row], table.squares[row]
@@ -179,6 +186,7 @@ class LookaheadMixer(EncodedMixer):
             return False
         self.payload_bytes = [self.codec.nbytes(rows.shape[1])] * len(rows)
 
+        # 2. Exchange the payloads. ``places`` maps each node to the table row of its payload.
         sends: list[Request] = []
         arrivals = IncomingPayloads(self._transport, self.codec, routes, rows)
         with keep_alive_on_error(sends, arrivals):
@@ -191,7 +199,8 @@ class LookaheadMixer(EncodedMixer):
             places = hosted_places | dict(table.receive(arrivals))
             wait_all(*sends)
 
-        # Each hosted node has two arrays in ``terms``: the table rows that it takes, and their weights.
+        # 3. The second pass updates each row and its state. Each hosted node has two arrays in ``terms``:
+        # the table rows of the payloads that it adds, and their weights.
         terms = move_all_like(
             [array for node in self._nodes for array in _terms(routes, node, places)], arrays[0]
         )
@@ -228,7 +237,8 @@ class LookaheadMixer(EncodedMixer):
             self._kept[node] = _NodeState(*(place_like(tensor, rows) for tensor in vars(kept).values()))
 
         # The basis depends only on the round, so the receivers know it without a message.
-        rotates = self._rotates and not self._introduces and (round_ // self.period + 1) % _ROTATES_EVERY == 0
+        call_number = round_ // self.period + 1
+        rotates = self._rotates and not self._introduces and call_number % _ROTATES_EVERY == 0
         self._rotation = Rotation(rows.shape[1], round_) if rotates else None
         return Identity() if self._introduces else self.codec
 
@@ -239,6 +249,7 @@ class LookaheadMixer(EncodedMixer):
         if self._fuses_selections:
             array = as_array(x)
             backend = backend_of(array)
+            # The first fused pass also writes each block's sum of squares, which gives ||d_i||^2.
             squares = backend.empty(-(-array.size // SIGN_BLOCK), "float32")
             backend.store_difference(array, as_array(kept.public), as_array(difference), squares)
             self._squares[node] = as_tensor(squares).sum(dtype=torch.float64)
@@ -267,8 +278,9 @@ class LookaheadMixer(EncodedMixer):
         selections = receive_selections(dict(zip(self._nodes, own, strict=True)), arrivals, as_array(rows[0]))
         tables = tables_of(selections, rows.shape[1], self._rotation)
         for row, node in enumerate(self._nodes):
-            lost = _unselected_share(selections[node][1], float(self._squares[node]))
-            # By node, so that no bit of the result depends on the placement.
+            _, sent_values = selections[node]
+            lost = _unselected_share(sent_values, float(self._squares[node]))
+            # The terms are sorted by node, so that the rounding does not depend on the placement.
             terms = [(node, 1.0), *sorted(routes.matrix.sources(node))]
             buffers = [*map(as_array, (rows[row], *vars(self._kept[node]).values()))]
             for table in tables:
@@ -295,10 +307,11 @@ class LookaheadMixer(EncodedMixer):
         # 1. Apply the hosted nodes' payloads to their own state and to their neighbours on this rank.
         for row, payload in enumerate(own):
             if payload is not None:
-                reading = unrotated(sent := arrivals.codec.read(payload, as_array(rows[row])))
+                sent = arrivals.codec.read(payload, as_array(rows[row]))
+                reading = unrotated(sent)
                 selected = sent.values if type(arrivals.codec) in _TOP_K else None
                 gains[row] = self._gain(_publish(reading, kept[row], selected))
-                take(reading, row, routes.own[row], 1.0)
+                take(reading, row, routes.own[row], own_weight=1.0)
                 for receiver, weight in routes.inside[row]:
                     take(reading, receiver, weight)
 

@@ -124,8 +124,9 @@ class NeighborAllreduce:
         check_neighbours("dst_weights", scales, rank, size)
         _check_buffer(buffer, ["float32", "float64"] if self._codec is None else ["float32"])
 
-        # Targets with the same factor share one scaled copy, which the routes treat as a row.
+        # Each rank sends to the next rank first, and receives from the previous one first.
         order = [(rank + step) % size for step in range(1, size)]
+        # Targets with the same factor share one scaled copy, which the routes treat as a row.
         distinct_scales = tuple(sorted(set(scales.values())))
         sent = tuple(
             Sent(copy, tuple(target for target in order if scales.get(target) == scale))
@@ -161,10 +162,12 @@ class NeighborAllreduce:
             copies = [None for _ in scales]
         self._columns.mix(routes, row[None], copies, [finite])
         self._ledger.add("gossip", row.nbytes * routes.leaving if finite else 0)
+        # For these buffers, ``row`` is a host copy and not a view.
         if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
             buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
     def _compare_lengths(self, routes: Routes, n: int, itemsize: int) -> None:
+        """Check the neighbours' lengths, unless the message is short enough to reveal a mismatch itself."""
         longest = n * itemsize if self._codec is None else room_for(self._codec, n) + ENVELOPE
         if not 0 < longest <= MAX_UNCHECKED_BYTES:
             self._ledger.add("headers", compare_lengths(self._transport, routes, n, itemsize))
@@ -194,12 +197,13 @@ class NeighborAllreduce:
                         payload = codec.at(call_number, rank).encode(row if scale == 1 else row * scale)
                     sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
 
+                # A non-finite row stays unchanged, but must still receive its sources' messages.
                 before = row.clone()
                 row *= routes.own[0] if finite else 1
                 for receivers, reading in arrivals.readings():
                     if finite:
                         for _, weight in receivers:
-                            if reading is None:
+                            if reading is None:  # The source was not finite, so this row stands in for it.
                                 row += weight * before
                             else:
                                 reading.add(weight, as_array(row))
@@ -308,6 +312,7 @@ def neighbor_allgather(
 
 
 def _duplicate(comm: Ranks) -> Transport:
+    """Return a private transport. For a communicator, ``transport_of`` has already made a duplicate."""
     transport = transport_of(comm)
     return transport if is_communicator(comm) else transport.dup()
 

@@ -50,6 +50,7 @@ class DeviceMixer:
         width = max(1, self._segment // rows.element_size())
         for column in cut(n, -(-n // width)):
             block = rows[:, column]
+            # A column may be split across devices. It is mixed on the device that holds most of it.
             whole = gather(block, max(parts_of(block), key=Tensor.numel).device)
             if scales is None:
                 outgoing = [row if is_finite else None for row, is_finite in zip(whole, finite, strict=True)]
@@ -79,9 +80,11 @@ def _combine(routes: Routes, block: Tensor, slots: Tensor, finite: list[bool]) -
         mixed = block * routes.own[0]
     else:
         # The product is in float64, because a float32 one may be set to use TF32's 10 bits.
+        # Non-finite rows have the weight 0 in other rows, but 0 * NaN is NaN, so such values are zeroed.
         wide = block.double().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
         mixed = _product(routes.among_hosted(finite), wide).to(block.dtype)
     for slot, source in zip(slots, routes.received, strict=True):
+        # If the source sent nothing, each receiver stands in for it.
         missing = slot[:1].isnan()
         for row, weight in source.targets:
             mixed[row].add_(torch.where(missing, block[row], slot), alpha=weight)

@@ -175,6 +175,7 @@ class PairwiseAverager:
         if not self._open:
             raise TransportError("pairwise averaging: closed; make a new one")
         if peer is None and self.neighbours:
+            # The next number of this rank's counter-based random stream, as a (1, 1) array.
             place = below(len(self.neighbours), self._stream, np.array([self._drawn]), 1)
             self._drawn += 1
             return self.neighbours[int(place[0, 0])]
@@ -189,6 +190,7 @@ class PairwiseAverager:
         return peer
 
     def _request_average(self, peer: int | None) -> Averaged:
+        """Send a copy of the buffer to ``peer``, wait for the answer, and apply it to the buffer."""
         if peer is None:
             return Averaged(None)
         values = self._scratch[1:]
@@ -200,7 +202,7 @@ class PairwiseAverager:
 
         try:
             self._exchange(peer, header)
-            answer = self._scratch[0]
+            answer = self._scratch[0]  # After DIFFERENCE, ``values`` now holds d.
             if answer == CROSSED:  # the service thread updates the buffer when it handles the peer's request
                 wait_until(lambda: self._service.is_over(request), self._timeout, f"request of rank {peer}")
                 return Averaged(peer)
@@ -209,6 +211,7 @@ class PairwiseAverager:
                 if answer == DIFFERENCE:
                     buffer.sub_(place_like(torch.from_numpy(values), buffer))
         finally:
+            # Even after an error, release the service thread, which may be waiting for this request.
             request.over.set()
         return Averaged(peer, not_finite=peer if answer == REFUSED else None)
 
@@ -315,7 +318,8 @@ class PairwiseMixer(Mixer):
         if self._averager is None:
             return
         with self._averager.locked() as buffer:
-            # Where the caller has not changed the row it takes the buffer's values, without rounding.
+            # The row gains what averaging has changed in the buffer: row += buffer - seen. Elements that the
+            # caller has not changed copy the buffer instead, which avoids a rounding error.
             answered = torch.sub(buffer, self._seen).nan_to_num_(0.0)
             rows[0].copy_(torch.where(rows[0] == self._seen, buffer, answered.add_(rows[0])))
             buffer.copy_(rows[0])

@@ -155,17 +155,20 @@ class AveragingService:
                 time.sleep(next(delays))
 
     def _answer(self, peer: int) -> None:
+        """Receive the values that follow ``peer``'s header, average with them, and send the answer."""
         values = self._scratch[1:]
         what = f"rank {self._transport.rank}: request of rank {peer}"
         receive = self._transport.irecv(values, peer, VALUES, "no")
         with keep_alive_on_error(receive):
             wait_until(receive.done, self._limit, what)
 
+        # The header says how many of this rank's requests the peer had answered.
         in_flight = self.own
         if in_flight is not None and in_flight.peer == peer and in_flight.number == self._headers[peer][0]:
             # The peer answered this rank's request before making its own, so apply that answer first.
             wait_until(in_flight.over.is_set, self._limit, what)
 
+        # The answer is built in place: its kind, then the move that has overwritten ``values``.
         kind = self._scratch[0] = self._meet_half_way(torch.from_numpy(values), peer)
         message = self._scratch if kind == DIFFERENCE else self._scratch[:1]
         answer = self._transport.isend(message, peer, ANSWER)
@@ -185,11 +188,13 @@ class AveragingService:
             self._served[peer] += 1
             in_flight = self.own
             crossed = in_flight if in_flight is not None and in_flight.peer == peer else None
+            # After a crossing, both ranks must compute the move from the same two copies.
             local_values = buffer.cpu() if crossed is None else torch.from_numpy(crossed.values)
             # The move is halved while a request to a third rank is in flight; see hpc_fl.gossip.pairwise.
-            share = 0.5 if in_flight is crossed else 0.25
+            asks_third_rank = in_flight is not None and crossed is None
+            share = 0.25 if asks_third_rank else 0.5
 
-            # Scaled first: the difference of two large numbers could be infinite.
+            # move = share * (theirs - local). Scaling comes first, as the difference could overflow.
             theirs.mul_(share).sub_(local_values, alpha=share)
             if not all_finite(theirs.numpy()):
                 return REFUSED

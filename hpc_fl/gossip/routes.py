@@ -20,6 +20,7 @@ MAX_CACHED_MATRICES: Final = 64
 """The number of matrices whose routes are cached. It exceeds the period of the usual schedules."""
 
 _SPARSE: Final = 8
+"""A matrix counts as sparse if fewer than one in this many of its entries are non-zero."""
 
 T = TypeVar("T")
 
@@ -68,7 +69,10 @@ class Routes:
         return sum(len(sent.ranks) for sent in self.sent)
 
     def among_hosted(self, finite: Sequence[bool]) -> "HostedWeights":
-        """Return the weights among the hosted rows. A non-finite row's go to its receivers' self-weights."""
+        """Return the weights among the hosted rows.
+
+        A row that receives from a non-finite row adds that row's weight to its self-weight.
+        """
         return self._among_finite if all(finite) else self._among(finite)
 
     @cached_property

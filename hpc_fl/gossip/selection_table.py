@@ -36,6 +36,7 @@ class SelectionTable:
     def __init__(self, selections: Selections, part: slice, flips: Array | None = None) -> None:
         indices, values = zip(*selections.values(), strict=True)
         self._indices, self._values = map(module_of(indices[0]).concatenate, (indices, values))
+        # Each node's span is the (start, stop) of its selection in the joined arrays.
         edges = accumulate((node_indices.size for node_indices in indices), initial=0)
         self._spans = dict(zip(selections, pairwise(edges), strict=True))
         self._part = part
@@ -48,6 +49,7 @@ class SelectionTable:
 
         ``factors`` and ``buffers`` are the last arguments of the kernel ``mix_sparse``.
         """
+        # A node whose row was not finite has sent no selection, and is skipped.
         nodes, weights = zip(*(term for term in terms if term[0] in self._spans), strict=True)
         starts, stops = np.array([self._spans[node] for node in nodes], np.int64).T.copy()
         term_arrays = move_all_like([starts, stops, np.array(weights, np.float32)], self._values)
@@ -58,7 +60,11 @@ class SelectionTable:
 
 
 def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list[SelectionTable]:
-    """Return the tables that cover rows of n elements. The nodes have selected after ``rotation``."""
+    """Return the tables that cover rows of n elements. The nodes have selected after ``rotation``.
+
+    A rotation works in blocks. Its tail is the end of the row from the index ``rotation.tail`` on, where the
+    blocks overlap.
+    """
     if rotation is None:
         return [SelectionTable(selections, slice(n))]
     tables = [SelectionTable(selections, slice(rotation.tail), rotation.flips)] if rotation.tail else []
@@ -71,6 +77,7 @@ def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list
 def _decoded_tail(indices: Array, values: Array, n: int, rotation: Rotation) -> tuple[Array, Array]:
     """Return all indices of the rotation's tail, counted from its start, and their values rotated back."""
     length = n - rotation.tail
+    # The indices ascend, so those of the tail are among the last ``length``. The others become negative.
     positions = as_tensor(indices)[-length:].long() - rotation.tail
     sent = as_tensor(values)[-length:]
     # A spare element takes the values before the tail, so that the host need not wait to count them.

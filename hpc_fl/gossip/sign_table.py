@@ -59,7 +59,7 @@ class SignTable:
             sums = torch.stack([wide.square().sum(1), wide[:, -1], squares.sum(1)], 1).tolist()
 
         # A block of b elements with the mean magnitude s keeps the energy b s^2. The last one may be short.
-        absent = -self._like.size % SIGN_BLOCK
+        absent = -self._like.size % SIGN_BLOCK  # The number of elements that the last block lacks.
         energies = [(SIGN_BLOCK * squared - absent * last * last, whole) for squared, last, whole in sums]
         if not all(math.isfinite(kept) for kept, _ in energies):
             return None
@@ -67,6 +67,7 @@ class SignTable:
 
     def payloads(self, rows: Sequence[int], *, on_host: bool) -> list[Payload]:
         """Return the payloads of some hosted rows, with one download for all if they go ``on_host``."""
+        # ``parts`` alternates between a row's scales and its bits.
         parts = [table[row] for row in rows for table in (self.scales, self.bits)]
         parts = download(parts) if on_host else parts
         pairs = zip(parts[::2], parts[1::2], strict=True)
@@ -93,10 +94,11 @@ class SignTable:
                     require_scales(scales, payload)
                 else:
                     unchecked = True
-            row = places[source.node] = self._hosted + len(places)
+            row = self._hosted + len(places)  # The next free row of the table.
+            places[source.node] = row
             self.scales[row], self.bits[row] = move_all_like([scales, bits], self._like)
 
-        if unchecked:  # These have come from GPU to GPU.
+        if unchecked:  # Scales that arrived in GPU memory are checked together, to wait only once.
             arrived = as_tensor(self.scales[self._hosted : self._hosted + len(places)])
             if not (arrived.isfinite() & (arrived >= 0)).all():
                 raise WireError("a neighbour's 1-bit payload has a scale that is negative or not finite")

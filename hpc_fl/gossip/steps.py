@@ -68,7 +68,7 @@ def stable_step_factor(matrix: MixingMatrix, codec: Codec) -> float | None:
     topology of 2 to 16 nodes (tests/unit/gossip/test_steps.py); twice the value diverges on some.
     """
     margin = phase_margin(matrix)
-    if not codec.selects and margin > 1 - _ROUNDING:
+    if not codec.selects and margin > 1 - _ROUNDING:  # Such as signs on an undirected graph.
         return None
     neighbour_weight = 1 - min(map(matrix.self_weight, range(matrix.size)))
     if neighbour_weight > 0:
@@ -122,4 +122,5 @@ def _sample_length(codec: Codec, n: int) -> int:
 
 
 def _step(part: float, codec: Codec, n: int) -> float:
+    """Return ``part`` times the codec's Gaussian energy share, but at most 1."""
     return min(1.0, part * max(_MIN_SHARE, gaussian_energy_share(codec, n))) if n else 1.0

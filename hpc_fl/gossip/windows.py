@@ -62,6 +62,7 @@ class _Slots:
             )
 
     def _count_message(self) -> None:
+        """Count one message: its n values as "gossip", and its weight as "headers"."""
         self._ledger.add("gossip", self._message[1:].nbytes)
         self._ledger.add("headers", self._message.itemsize)
 
@@ -115,6 +116,7 @@ class PushSumWindow(_Slots):
         """
         self._check(buffer)
         rest = 1.0 - math.fsum(dst_weights.values())
+        # "not ... > 0" also refuses NaN.
         if not rest > 0 or any(not share > 0 for share in dst_weights.values()):
             raise TransportError(
                 f"win_accumulate: shares {dict(dst_weights)}; each must be above 0, their sum below 1"

@@ -38,7 +38,9 @@ def lines_of(text: str) -> list[Line]:
         fields = _SEPARATORS.sub(" ", content).split()
         if not all(map(is_number, fields)) and _SEPARATORS.search(content):
             fields = _SEPARATORS.split(content)
-        if fields := [stripped for field in fields if (stripped := field.strip(" \"'"))]:
+        unquoted = [field.strip(" \"'") for field in fields]
+        fields = [field for field in unquoted if field]
+        if fields:
             lines.append(Line(number, fields))
     return lines
 
@@ -89,8 +91,10 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
     if first != [str(len(nodes)), str(len(rest))]:
         return lines
     size_if_edge = len(nodes | set(first))
+    # The expected size decides if it fits only one of the two readings.
     if size == size_if_edge != len(nodes):
         return lines
+    # Otherwise they are taken as counts if the list has at least as many edges as nodes.
     if len(rest) >= len(nodes) or size == len(nodes) != size_if_edge:
         return rest
     raise TopologyError(
@@ -107,7 +111,9 @@ def node_names(lines: Sequence[Line]) -> tuple[str, ...]:
 
 def numbered_edges(lines: Sequence[Line], name: str) -> list[list[float]]:
     """Return the edges with their nodes numbered from 0, in the order of their numbers or names."""
-    if not (names := node_names(lines)):
+    # An edge is [node, node] or [node, node, weight]. Only its first two fields are renumbered.
+    names = node_names(lines)
+    if not names:
         edges = numbers_of(lines, name)
         values = sorted({node for edge in edges for node in edge[:2]})
         if not all(value >= 0 and value.is_integer() for value in values):

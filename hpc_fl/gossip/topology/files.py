@@ -94,13 +94,15 @@ class _GraphFile:
         rows = numbers_of(lines, self.name)
         given = from_matrix(rows, self.name)
         matrix = np.array(rows)
-        # A permutation is a mixing matrix too.
+        # A matrix of 0 and 1 is an adjacency matrix, whose weights come from a rule. The exception is a
+        # permutation, with a single 1 in each row, which is a directed mixing matrix as it stands.
         if np.isin(matrix, (0, 1)).all() and (self.directed is False or matrix.sum(1).max() > 1):
             given = self._oriented(sorted(given.graph(0).edges), given.size, may_be_directed=True)
         return _named(given, labels)
 
     @property
     def _has_attributes(self) -> bool:
+        """Whether some line ends in a dictionary of edge attributes, as networkx writes them."""
         return any(line.split("#")[0].rstrip().endswith("}") for line in self.text.splitlines())
 
     def edge_list(self) -> Topology:
@@ -110,12 +112,14 @@ class _GraphFile:
         lines = lines_of(self.text)
         listing = without_heading(lines, self.name, self.size)
         edges = numbered_edges(listing, self.name)
+        # By default, only a bare list can be directed: numbers from 0, without a heading or names.
         is_plain = all(is_number(field) for line in lines for field in line.fields)
         may_be_directed = is_plain and numbers_of(lines, self.name) == edges
         topology = self._oriented(edges, size=None, may_be_directed=may_be_directed)
         return _named(topology, node_names(listing))
 
     def _parse_with_attributes(self, networkx: Any) -> Any:
+        # The delimiter is the character before the attributes' "{". None means white space.
         delimiter = next((mark for mark in ",;|\t" if f"{mark}{{" in self.text), None)
         kind = networkx.DiGraph if self.directed else networkx.Graph
         return networkx.parse_edgelist(self.text.splitlines(), delimiter=delimiter, create_using=kind)
@@ -214,6 +218,7 @@ class _GraphFile:
             graph.remove_edges_from(list(networkx.selfloop_edges(graph)))
 
         topology = from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
+        # Each attribute that may hold names gives one naming. A node without the attribute keeps its id.
         labels = filter(None, (networkx.get_node_attributes(graph, key) for key in _NAME_ATTRIBUTES))
         namings = ([str(label.get(node, node)) for node in sorted(graph)] for label in labels)
         return _named(topology, *namings)
@@ -240,16 +245,18 @@ def _matrix_labels(lines: Sequence[Line]) -> list[str]:
         return []
     heading = lines[0].fields
     labels = [line.fields[0] for line in lines[1:]]
+    # The heading may begin with a title above the column of labels.
     has_corner = heading[1:] == labels and not any(map(is_number, heading))
     return labels if heading == labels or has_corner else []
 
 
 def _is_edge_list(lines: Sequence[Line]) -> bool:
     """Return whether the lines are rather edges than the rows of a matrix."""
+    # An edge has 2 or 3 fields. The first line is ignored here, because it may be a heading.
     widths = {len(line.fields) for line in lines[1:]}
     if len(widths) != 1 or not widths <= {2, 3}:
         return False
-    if len(lines) not in widths or len(lines[0].fields) not in widths:
+    if len(lines) not in widths or len(lines[0].fields) not in widths:  # The table is not square.
         return True
 
     # The table is 2 x 2 or 3 x 3, so only its values can tell.
@@ -257,6 +264,7 @@ def _is_edge_list(lines: Sequence[Line]) -> bool:
         return not any(map(is_number, lines[0].fields[:2]))
     matrix = np.array([line.fields for line in lines], np.float64)
     is_stochastic = any(np.allclose(matrix.sum(axis), 1, atol=TOLERANCE) for axis in (0, 1))
+    # It is a matrix if it holds mixing weights, only 0 and 1, or fractions where an edge has its nodes.
     return not (is_stochastic or np.isin(matrix, (0, 1)).all() or (matrix[:, :2] % 1).any())
 
 

@@ -59,12 +59,15 @@ def _rounds(size: int, degree: int) -> list[Round]:
     radix = min(degree + 1, max(size, 2))
     require_edges_fit("base", size, size * (radix - 1), ceil(log(size, radix)))  # the shortest period
 
-    # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
+    # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``. A high power of radix!
+    # contains each of those primes often enough, and taking it modulo ``size`` does not change the gcd.
     smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
-    blocks = np.arange(size).reshape(smooth, -1)
+    blocks = np.arange(size).reshape(smooth, -1)  # (smooth, rest)
+
+    # Average within each block and then across the blocks, or all nodes at once if that takes no longer.
     in_two_phases = _simple_base(blocks, radix) + _hyper_hypercube(blocks.T, radix)
     in_one_phase = _simple_base(blocks.reshape(1, size), radix)
-    return min(in_one_phase, in_two_phases, key=len) or [[]]
+    return min(in_one_phase, in_two_phases, key=len) or [[]]  # A single node has one round without edges.
 
 
 def _pairs(first: NDArray[np.int64], second: NDArray[np.int64]) -> EdgeArray:
@@ -76,6 +79,7 @@ def _hyper_hypercube(nodes: NodeSets, radix: int) -> list[Round]:
     rounds = []
     step = 1
     for side in _sides(nodes.shape[1], radix):
+        # Nodes that differ only along axis 1 form a line of the box, in which all pairs are joined.
         lines = nodes.reshape(-1, side, step)
         lower, upper = np.triu_indices(side, 1)
         rounds.append([(_pairs(lines[:, lower], lines[:, upper]), 1 / side)])
@@ -93,11 +97,12 @@ def _simple_base(nodes: NodeSets, radix: int) -> list[Round]:
     mean. The blocks average internally while the next part exchanges.
     """
     parts = list(_parts(nodes, radix))
+    # A track is a list of rounds. All tracks start in round 0, and run at the same time.
     tracks = [_hyper_hypercube(part, radix) for part, _, _ in parts]
     start = max(map(len, tracks), default=0)
     for order, (part, width, smaller) in enumerate(parts[:-1]):
         share = width / (part.shape[1] + smaller.shape[1])
-        blocks = part.reshape(len(part), -1, width)
+        blocks = part.reshape(len(part), -1, width)  # (sets, digit, width)
         meeting = [(_pairs(blocks[:, :, : smaller.shape[1]], smaller[:, None]), share)]
         waiting = [Round() for _ in range(start + order)]
         tracks.append([*waiting, meeting, *_hyper_hypercube(blocks.reshape(-1, width), radix)])

@@ -66,9 +66,13 @@ def from_edges(
     Example:
         >>> line = from_edges([(0, 1), (1, 2)], undirected=True)
     """
+    # Each row is (source, target) or (source, target, weight), all as floats.
     rows = _rows(edges, name)
-    graph_rows = rows + [(i, j, *w) for j, i, *w in rows if undirected and i != j]
+    all_rows = list(rows)
+    if undirected:
+        all_rows += [(target, source, *weight) for source, target, *weight in rows if source != target]
 
+    # Nodes must be whole numbers in range. A self-loop makes sense only as a self-weight.
     end = inf if size is None else size
     invalid = [row for row in rows if not all(0 <= node < end and node.is_integer() for node in row[:2])]
     invalid += [row for row in rows if len(row) == 2 and row[0] == row[1]]
@@ -77,22 +81,30 @@ def from_edges(
             f"{name}: edges {listed(invalid)}; nodes of 0, 1, ... below {end} expected, and self-loops "
             "only with weights"
         )
-    weights = {(int(row[0]), int(row[1])): row[2:] for row in graph_rows}
-    if len(weights) < len(graph_rows):
-        counts = Counter((int(row[0]), int(row[1])) for row in graph_rows)
+
+    # Each edge (source, target) maps to (weight,), or to () in a list without weights.
+    weights = {(int(row[0]), int(row[1])): row[2:] for row in all_rows}
+    if len(weights) < len(all_rows):
+        counts = Counter((int(row[0]), int(row[1])) for row in all_rows)
         duplicates = [edge for edge, count in counts.items() if count > 1]
         raise TopologyError(f"{name}: edges {listed(duplicates)} are listed more than once")
 
-    nodes = max(map(max, weights)) + 1 if size is None else size
+    largest_node = max(max(edge) for edge in weights)
+    nodes = largest_node + 1 if size is None else size
     require_edges_fit(name, nodes, len(weights))
-    if not any(weights.values()):
+    has_weights = len(rows[0]) == 3
+    if not has_weights:
         return fixed(name, Graph(nodes, frozenset(weights)))
 
+    # Row i of the mixing matrix holds the weights of the nodes j that send to i.
     weight_rows: list[dict[int, float]] = [{} for _ in range(nodes)]
     for (j, i), (weight,) in weights.items():
         weight_rows[i][j] = weight
     has_self_weights = any(i in row for i, row in enumerate(weight_rows))
+    # from_others adds the self-weights that make each row sum to one.
     given = MixingMatrix(tuple(weight_rows)) if has_self_weights else MixingMatrix.from_others(weight_rows)
+
+    # Self-loops belong only to the matrix. A Graph has none.
     return fixed(name, Graph(nodes, frozenset((j, i) for j, i in weights if j != i)), given)
 
 
@@ -126,9 +138,12 @@ def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "net
         )
     if not edges:
         return fixed(name, Graph(len(number), frozenset()))
-    rows = [
-        (number[a], number[b], *([] if unweighted else [attributes[weight]])) for a, b, attributes in edges
-    ]
+
+    rows: list[tuple[float, ...]]
+    if unweighted:
+        rows = [(number[a], number[b]) for a, b, _ in edges]
+    else:
+        rows = [(number[a], number[b], attributes[weight]) for a, b, attributes in edges]
     topology = from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
     return replace(topology, namings=(tuple(map(str, number)),))
 

@@ -45,6 +45,7 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
         edges = outer.graph(round_).edges
         if len(set(map(len, parts))) > 1:  # Only undirected edges can keep the mean of unequal groups.
             edges |= {(h, g) for g, h in edges}
+        # All nodes of a group are joined to each other, and to all nodes of the neighbouring groups.
         blocks = [(g, g) for g in range(len(parts))] + sorted(edges)
         require_edges_fit("hierarchical", len(nodes), sum(len(parts[g]) * len(parts[h]) for g, h in blocks))
         pairs = (pair for g, h in blocks for pair in product(parts[g], parts[h]))
@@ -84,6 +85,7 @@ def contract_to_groups(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
     for g, group in enumerate(groups):
         sums = {} if group else {g: 1.0}
         if group:
+            # The nodes of a group have equal rows, so the first one stands for all.
             for j, weight in sorted(matrix.rows[group[0]].items()):
                 if j in group_of:
                     sums[group_of[j]] = sums.get(group_of[j], 0.0) + weight

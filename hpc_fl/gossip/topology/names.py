@@ -18,6 +18,8 @@ def matched_by_name(topology: Topology, parties: Sequence[str]) -> Topology:
     if not topology.static or topology.groups or len(parties) != topology.size:
         return topology
     party_of = {name: party for party, name in enumerate(parties)}
+    # A naming lists the nodes' names in one way, such as by id or by label. It counts only if it shares a
+    # name with the parties that is not a number.
     words = {name.casefold() for name in parties if not is_number(name)}
     namings = [names for names in topology.namings if not words.isdisjoint(map(str.casefold, names))]
     if not namings:
@@ -29,7 +31,7 @@ def matched_by_name(topology: Topology, parties: Sequence[str]) -> Topology:
         return replace(topology, notes=(_partial_match(topology.name, nodes, parties),))
 
     matched = _renumbered(topology, [party_of[name] for name in nodes])
-    if (matched.graph(0), matched.given) == (topology.graph(0), topology.given):
+    if (matched.graph(0), matched.given) == (topology.graph(0), topology.given):  # The wiring is the same.
         return topology
     order = listed(f"{name} is party {party}" for party, name in enumerate(parties))
     note = f"the nodes of {topology.name} are matched to the parties by name, not by their order: {order}"

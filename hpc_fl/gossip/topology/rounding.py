@@ -28,6 +28,7 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
     if not isinstance(given, MixingMatrix) or not all(given.rows):
         return topology
     entries = [(i, j, weight) for i, row in enumerate(given.rows) for j, weight in row.items()]
+    # Three arrays (entries,): the row, the column and the value of each non-zero weight.
     rows, columns, weights = map(np.array, zip(*entries, strict=True))
     if not (np.isfinite(weights) & (weights > 0)).all():
         return topology
@@ -44,8 +45,8 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
     errors = _rounding_errors(weights, topology.decimals)
     corrected = _corrected(weights, errors, sums)
     if corrected is None and is_uniform:
-        corrected = _corrected(weights, errors, sums[size:])
-    if corrected is None or corrected is weights:
+        corrected = _corrected(weights, errors, sums[size:])  # Only the column sums.
+    if corrected is None or corrected is weights:  # The sums are beyond repair, or were right.
         return topology
 
     values = iter(corrected.tolist())
@@ -58,6 +59,7 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
 def _rounding_errors(weights: Array, least_decimals: int) -> Array:
     """Return half a unit of each weight's last decimal, or 0 for a weight that is not rounded."""
     errors = np.zeros(len(weights))
+    # Descending, so that the fewest decimals that represent a weight decide.
     for decimals in range(_MOST_DECIMALS, least_decimals - 1, -1):
         errors[np.abs(weights.round(decimals) - weights) <= _FLOAT32_ERROR * weights] = 0.5 / 10**decimals
     return errors
@@ -72,7 +74,8 @@ def _corrected(weights: Array, errors: Array, sums: Any) -> Array | None:
         return None
     from scipy.sparse.linalg import lsqr
 
-    # The least sum of change^2 / weight. Sinkhorn's scaling agrees to first order, but is slow on rings.
+    # Find the correction with the least sum of correction^2 / weight: the minimum-norm solution in units of
+    # sqrt(weight). Sinkhorn's scaling agrees to first order, but is slow on rings.
     scale = np.sqrt(weights)
     change = lsqr(sums.multiply(scale).tocsr(), missing, atol=_SOLVER_TOLERANCE, btol=_SOLVER_TOLERANCE)[0]
     corrected: Array = weights + scale * change

@@ -193,10 +193,12 @@ def _draw_regular(size: int, degree: int, seed: int, stream: int, attempt: int) 
     for first_draw, second_draw in draws.tolist():
         first = first_draw % len(edges)
         second = second_draw % len(edges)
+        # Another bit of the draw decides which end of the second edge is c.
         direction = 1 if second_draw // len(edges) % 2 else -1
         a, b = edges[first]
         c, d = edges[second][::direction]
         new = [(min(a, d), max(a, d)), (min(c, b), max(c, b))]
+        # Skip a switch whose edges share a node, or that would duplicate an edge.
         if len({a, b, c, d}) == 4 and taken.isdisjoint(new):
             taken -= {edges[first], edges[second]}
             taken.update(new)

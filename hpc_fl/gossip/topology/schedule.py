@@ -73,6 +73,7 @@ class Schedule:
         self._given = self._own_weights() if weights is None else None
         self._all = frozenset(range(topology.size))
         self._matrix = lru_cache(maxsize=topology.window + _CACHED_MATRICES)(self._make)
+        # ``matrix`` reads ``_steps``, which must therefore exist, empty, while it is being computed.
         self._steps: list[MixingMatrix] = []
         self._steps = [self.matrix(t) for t in range(topology.window)]
         self._check()
@@ -231,6 +232,7 @@ class Schedule:
                 "reach each other; add edges between them, both ways or in a cycle"
             )
 
+        # A connected graph can oscillate for ever only if some self-weight is 0, as in a pair that swaps.
         no_self_weight = [i for step in self._steps for i in range(self.size) if step.self_weight(i) == 0]
         if no_self_weight and second_eigenvalue(dense_product(self._steps)) > 1 - 1e-9:
             raise TopologyError(
@@ -251,9 +253,12 @@ class Schedule:
 
     def _with_absent_nodes(self, round_: int, present: frozenset[int]) -> MixingMatrix:
         """Reweight the remaining edges if that gives valid weights, and bypass the absent nodes otherwise."""
+        # Given weights have no rule to apply again. A directed graph that keeps the mean generally stops
+        # doing so when it loses nodes.
         reweighs = self._given is None and not (self._keeps_mean and self.directed)
         if reweighs and not self._join:
             matrix = self._apply_weights(round_, present)
+            # keeps_mean raises for invalid weights, and returns False for those that suit only push-sum.
             with suppress(TopologyError):
                 if keeps_mean(matrix, self._target, self.name) or not self._keeps_mean:
                     return matrix

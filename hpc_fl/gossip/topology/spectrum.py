@@ -40,7 +40,9 @@ def contraction_of(steps: Sequence[MixingMatrix], target: Array) -> float:
 
     root = np.sqrt(target)
     scaled = [diags_array(root) @ _sparse(step) @ diags_array(1 / root) for step in steps]
-    return _second_modulus([*scaled, *(step.T for step in reversed(scaled))], root, symmetric=True)
+    # The singular values of the product P are the square roots of the eigenvalues of P^T P.
+    transposed = [step.T for step in reversed(scaled)]
+    return _second_modulus([*scaled, *transposed], root, symmetric=True)
 
 
 def second_eigenvalue_of(steps: Sequence[MixingMatrix]) -> float:
@@ -55,6 +57,7 @@ def eigenvalues(matrix: MixingMatrix) -> NDArray[Any]:
     """Return all eigenvalues. A large matrix is made dense unless it is circulant, like a directed ring's."""
     size = matrix.size
     first = matrix.rows[0]
+    # In a circulant matrix, row i is the first row shifted by i. Its eigenvalues are that row's DFT.
     shifted = ({(j - i) % size: weight for j, weight in row.items()} for i, row in enumerate(matrix.rows))
     if size <= DENSE_UP_TO or any(row != first for row in shifted):
         return np.linalg.eigvals(matrix.dense())
@@ -71,30 +74,48 @@ def _sparse(matrix: MixingMatrix) -> Any:
 
 
 def _second_modulus(factors: Sequence[Any], left: Array, *, symmetric: bool) -> float:
-    """Return the second largest modulus of the product's eigenvalues, or its root if ``symmetric``.
+    """Return the second largest absolute value among the eigenvalues of a product of sparse matrices.
 
-    ``left`` is the left unit eigenvector of the eigenvalue 1, so the vectors orthogonal to it stay so.
+    The largest eigenvalue is 1, and belongs to the consensus. The second says how fast the nodes approach it.
+
+    Args:
+        factors: The sparse matrices (size, size), with the first one applied first.
+        left: The product's left eigenvector (size,) for the eigenvalue 1, of length 1.
+        symmetric: Whether the product has the form P^T P. The result is then the square root of the
+            eigenvalue, which is P's second largest singular value.
     """
     from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigs, eigsh
 
     def deflated(x: Array) -> Array:
+        """Remove the component along ``left``."""
         return x - left * float(left @ x)
 
     def apply(x: Array) -> Array:
+        """Multiply by the product, with its eigenvalue 1 replaced by 0 and all others unchanged."""
+        # The product keeps a vector orthogonal to ``left``. Deflating again only removes rounding errors.
         return deflated(reduce(lambda vector, factor: factor @ vector, factors, deflated(x)))
 
     solve = eigsh if symmetric else eigs
     power = 0.5 if symmetric else 1.0
     size = len(left)
+    # A fixed start vector gives every rank the same result.
     start = np.random.default_rng(0).standard_normal(size)
     options = {"v0": start, "return_eigenvectors": False, **_ARPACK}
-    if np.linalg.norm(apply(start)) < _EXACT:  # ARPACK fails on an operator that is zero.
+
+    # If the product gives the exact mean, the deflated operator is zero, on which ARPACK fails.
+    if np.linalg.norm(apply(start)) < _EXACT:
         return 0.0
 
+    # The largest eigenvalue of the deflated operator is the product's second largest.
     with suppress(ArpackNoConvergence):
         operator = LinearOperator((size, size), apply, dtype=np.float64)
-        return float(np.abs(solve(operator, 1, maxiter=_RESTARTS, **options)).max() ** power)
+        largest = solve(operator, k=1, maxiter=_RESTARTS, **options)
+        return float(np.abs(largest).max() ** power)
 
-    # The iteration did not converge, so factorise the product and find its 4 eigenvalues nearest to 1.
+    # The iteration did not converge, because the eigenvalues crowd near 1. With ``sigma`` (shift-invert),
+    # SciPy factorises the product and returns the eigenvalues nearest to 1. Nothing is deflated here, so
+    # the largest of them is 1 itself.
     product = reduce(lambda before, factor: factor @ before, factors).tocsc()
-    return float(np.sort(np.abs(solve(product, 4, sigma=_SHIFT, **options)))[-2] ** power)
+    nearest_to_one = solve(product, k=4, sigma=_SHIFT, **options)
+    second_largest = np.sort(np.abs(nearest_to_one))[-2]
+    return float(second_largest**power)

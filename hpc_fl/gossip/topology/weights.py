@@ -116,10 +116,12 @@ def lazy(matrix: MixingMatrix) -> MixingMatrix:
     exact.
     """
     rows = [{j: w / 2 for j, w in row.items() if j != i} for i, row in enumerate(matrix.rows)]
+    # Each pair is (w_ij, w_ji). A matrix that is not symmetric is only halved.
     pairs = [(w, rows[j].get(i, 0.0)) for i, row in enumerate(rows) for j, w in row.items()]
     if not all(isclose(there, back, abs_tol=1e-12) for there, back in pairs):
         return MixingMatrix(tuple({**row, i: matrix.self_weight(i) / 2 + 0.5} for i, row in enumerate(rows)))
 
+    # Round all weights to one grid, on which the smallest keeps _LAZY_BITS significant bits.
     smallest_weight = min((min(pair) for pair in pairs), default=1.0)
     _, exponent = frexp(smallest_weight)
     bits = _LAZY_BITS - exponent
