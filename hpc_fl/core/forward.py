@@ -86,7 +86,7 @@ def read_output(returned: object) -> Output:
         logits = getattr(returned, "logits", None)
         loss = getattr(returned, "loss", None)
 
-    if logits is None and loss is None:
+    if logits is None and loss is None:  # Nothing is named, so go by the tensors' dimensions.
         values = returned if isinstance(returned, tuple | list) else (returned,)
         tensors = [value for value in values if isinstance(value, Tensor)]
         logits = next((tensor for tensor in tensors if tensor.dim()), None)
@@ -182,8 +182,10 @@ class ModelCall:
         if isinstance(inputs, dict):
             # Sorted, because a traced module takes its arguments by position.
             kept = {name: inputs[name] for name in sorted(inputs) if name not in self.dropped}
+            if self.entries == "whole":
+                return (kept | labels,)
             if self.entries != "positional":
-                return (kept | labels,) if self.entries == "whole" else (Keywords(kept | labels),)
+                return (Keywords(kept | labels),)
             inputs = tuple(kept.values())
         return (*inputs, Keywords(labels)) if labels else inputs
 
@@ -209,6 +211,7 @@ class ModelCall:
         as BatchNorm and dropout, stay in evaluation mode.
         """
         layers = module.modules() if self.trains_for_loss else ()
+        # Remember the mode of the module itself and of every layer that has children.
         modes = {
             layer: layer.training
             for layer in layers

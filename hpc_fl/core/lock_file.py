@@ -96,6 +96,7 @@ def remove(path: Path, holder: Holder) -> None:
     try:
         claim.open("x").close()
     except FileExistsError:
+        # Another process is removing the lock. Wait until its claim disappears, or else remove the claim.
         with suppress(FileNotFoundError):
             inode = claim.stat().st_ino
             deadline = time.monotonic() + SILENCE
@@ -128,6 +129,7 @@ def wait_for_dead_holder(
             raise
         if is_superseded(holder):
             break
+        # A holder on this machine can be looked up. One elsewhere is dead once it stops renewing the file.
         if holder.get("place") == me["place"] and not is_running(str(holder.get("pid"))):
             break
         if last_renewed not in (None, renewed):

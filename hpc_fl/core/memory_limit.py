@@ -36,6 +36,8 @@ def address_space_left() -> int | None:
 
 
 def _cgroup_limits() -> Iterator[int]:
+    """Yield the memory limits in bytes of this process's cgroup and of its ancestors."""
+    # A line reads "id:controllers:path". In cgroup v2 the controllers are empty, and "max" means no limit.
     for line in _read(_PROC / "cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         cgroup = Path(group.lstrip("/"))

@@ -31,7 +31,8 @@ def seekable(path: Path) -> Iterator[Path]:
         yield path
         return
     with TemporaryDirectory(prefix="hpc_fl-") as folder:
-        yield (draft := Path(folder, path.name))
+        draft = Path(folder, path.name)
+        yield draft
         if draft.exists():
             with draft.open("rb") as source, path.open("ab") as target:
                 shutil.copyfileobj(source, target)

@@ -78,6 +78,7 @@ def _offsets(columns: int) -> Words:
 
 def below(bound: int, stream: int, rows: Int64Array, columns: int) -> Int64Array:
     """Return uniform random integers in [0, bound) of shape (len(rows), columns), for bound < 2^32."""
+    # high / 2^32 is uniform in [0, 1), and the result is floor(bound * high / 2^32).
     high = words(stream, rows, columns) >> np.uint64(32)
     return ((high * np.uint64(bound)) >> np.uint64(32)).astype(np.int64)
 
@@ -97,6 +98,7 @@ def normal(stream: int, rows: Int64Array, columns: int) -> Float32Array:
     sums += sums >> np.uint64(32)
     sums &= _LOW
 
+    # One 16-bit number has the mean 65535 / 2 and the variance (65536^2 - 1) / 12.
     variance = 4 * (65536.0**2 - 1) / 12
     # The sums stay below 2^18, so that these float32 are exact.
     result: Float32Array = sums.astype(np.uint32).astype(np.float32)

@@ -53,6 +53,7 @@ def release() -> str:
 @cache
 def git_commit() -> str | None:
     """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
+    # With all tags excluded, git describe prints the full hash.
     command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
     try:
         completed = subprocess.run(

@@ -31,6 +31,7 @@ def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
     device = layout.spans[0].device
     if len(layout.spans) > 1:
         return layout.empty()
+    # A float32 has 4 bytes, here and below.
     needs_margin = device.type == "cuda" and any(4 * segment.start % ALIGNMENT for segment in segments)
     margin = _MARGIN if needs_margin else 0
     return torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)[margin:-ROOM]
@@ -49,6 +50,8 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     }
     misaligned_shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
 
+    # An offset moves a storage's beginning backwards, perhaps onto an earlier tensor. So go from last to
+    # first, and collect those addresses in `beginnings`. A view at the very start has no room before it.
     offsets = dict[str, int]()
     beginnings = set[int]()
     for name, view in reversed(views.items()):

@@ -1,4 +1,8 @@
-"""Adapt a module's layers while their tensors are in a flat buffer. Copies and pickles stay plain layers."""
+"""Adapt a module's layers while their tensors are in a flat buffer. Copies and pickles stay plain layers.
+
+A tensor is "shifted" if :mod:`.alignment` has given it a storage offset, which tells ``torch.compile`` that
+its address is not aligned.
+"""
 
 import copyreg
 import pickle
@@ -43,6 +47,7 @@ class _Saver:
         self._aliases = weakref.WeakValueDictionary[int, Tensor]()  # Tied tensors get one alias.
 
     def save(self, layer: nn.Module, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        """Replace a layer's ``_save_to_state_dict``: save as usual, then swap in aliases without offsets."""
         type(layer)._save_to_state_dict(layer, destination, prefix, keep_vars)
         if not keep_vars:
             for name, tensor in (*layer._parameters.items(), *layer._buffers.items()):
@@ -51,20 +56,22 @@ class _Saver:
                     destination[prefix + name] = alias
 
     def reduce(self, layer: nn.Module, protocol: int) -> Any:
+        """Replace a layer's ``__reduce_ex__``, which pickle and deepcopy call."""
         return self._plain(type(layer).__reduce_ex__(layer, protocol))
 
     def _plain(self, part: Any) -> Any:
+        """Return a ``__reduce_ex__`` result, or a part of one, without overrides and storage offsets."""
         if type(part) is tuple:
             return tuple(map(self._plain, part))
-        if not isinstance(part, dict) or "_buffers" not in part:
+        if not isinstance(part, dict) or "_buffers" not in part:  # Only the layer's __dict__ has that key.
             return part
         # A copy of a buffer, unlike one of a parameter, would keep the offset.
         buffers = {name: self._unshifted(buffer) for name, buffer in part["_buffers"].items()}
-        return {name: value for name, value in part.items() if not isinstance(value, _Override)} | {
-            "_buffers": buffers
-        }
+        attributes = {name: value for name, value in part.items() if not isinstance(value, _Override)}
+        return attributes | {"_buffers": buffers}
 
     def _unshifted(self, tensor: Any) -> Any:
+        """Return an alias without an offset if the tensor is still a shifted one, and else the tensor."""
         if id(tensor) not in self.addresses or tensor.data_ptr() != self.addresses[id(tensor)]:
             return tensor
         alias = self._aliases.get(id(tensor))
@@ -119,6 +126,7 @@ def restore_layers(module: nn.Module) -> None:
     for layer in module.modules():
         _remove_overrides(layer)
     filters: Any = warnings.filters
+    # A filter is (action, compiled message pattern or None, category, module, line).
     filters[:] = [entry for entry in filters if getattr(entry[1], "pattern", None) != _CUDNN_WARNING]
 
 

@@ -95,6 +95,7 @@ class FlatModel:
         self.autocast = autocast
         self.matrices = matrices
         self.call = call
+        # The arguments with which twin() calls this constructor. A twin has no share.
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices, call
 
         # Select this rank's tensors. The personal parameters come last.
@@ -105,6 +106,8 @@ class FlatModel:
         ]
         parameters = dict(sorted(trained, key=lambda pair: pair[0] in personal_tensors))
         buffers = {name: buffer for name, buffer in module.named_buffers() if holds(name)}
+
+        # Rules are assigned to all of the module's buffers, so that the ranks of a party agree on them.
         if changing is None:
             changing = running_statistics(module)
         check_rules(rules or {}, module)
@@ -117,6 +120,7 @@ class FlatModel:
         averaged = by_rule["mean"]
         check_tensors(parameters, buffers, by_rule["constant"])
 
+        # The order of the elements is: shared parameters, personal parameters, averaged buffers.
         self.segments = lay_out(parameters)
         self.trainable = self.segments[-1].stop
         self.shared_segments = tuple(
@@ -126,6 +130,7 @@ class FlatModel:
         self.buffer_segments = lay_out(averaged, self.trainable)
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
 
+        # Allocate the vector, with each element on the device of its tensor, and move the tensors into it.
         parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
         self.layout = DeviceLayout.of([(real_numel(part), part.device) for part in parts])
         values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments))
@@ -154,6 +159,8 @@ class FlatModel:
             if not param.requires_grad and holds(name)
         }
         self.changing_frozen = tuple(name for name in self._left_out if name in changing)
+        # For each parameter: its slot in the module, itself, its part on its first device, and the memory
+        # in the flat buffer that this part must keep pointing to.
         self._places = [
             (Slot(module, name), param, parts_of(param)[0], parts_of(param)[0].data)
             for name, param in zip(parameters, self._parameters, strict=True)
@@ -293,6 +300,7 @@ class FlatModel:
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
             if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
                 view = segment.of(self.values)
+                # values += parameter - values rounded to the parameter's dtype
                 view.add_(as_real(parameter).float() - view.to(segment.dtype.to_real()).float())
 
     @torch.no_grad()
@@ -329,6 +337,7 @@ class FlatModel:
         A parameter is unused if it had no gradient at the last :meth:`collect_grads` and its view is still
         zero. torch's optimisers skip None, whereas with zeros their momentum would keep moving it.
         """
+        # The second `for` runs once, and only gives the view a name.
         pairs = zip(self.segments, self.has_grad, strict=True)
         return [
             view if has_grad or view.any() else None
@@ -359,6 +368,7 @@ class FlatModel:
                     "assign=True), .to(), .double() or data of another shape have replaced it; make a new "
                     "FlatModel(module) after such a call, and the optimiser after that"
                 )
+            # Only `.data` was assigned. Copy the new values into the flat buffer, and point back to it.
             first_part.data = memory.copy_(first_part.data)
         for constant in self._constants:
             constant.require_unchanged()
@@ -397,6 +407,7 @@ class FlatModel:
         if self._personal_segments:
             self.publish()
         for name, slot in self._local.items():
+            # Such a frozen parameter needs its own memory, or the copy would overwrite a trained one.
             if name in self._left_out and self.aliases_trained(slot.tensor):
                 slot.tensor.data = torch.empty_like(slot.tensor)
             slot.tensor.copy_(state[name])
@@ -432,6 +443,7 @@ class FlatModel:
             range(storage.data_ptr(), storage.data_ptr() + storage.nbytes()) for storage in storages
         ]
 
+        # Every tensor that points into the flat buffer gets memory of its own, so that the buffer is freed.
         moved: dict[str, Tensor] = {}
         for name, tensor in named_tensors(self.module).items():
             tensor.grad = None
@@ -460,7 +472,8 @@ class FlatModel:
             for segment in (*self.segments, *self.buffer_segments):
                 if not segment.of(update).isfinite().all():
                     return f"{segment.name} is not finite"
-        return f"its loss{' or its local state' if self.has_local_state else ''} is not finite"
+        suspects = "its loss or its local state" if self.has_local_state else "its loss"
+        return f"{suspects} is not finite"
 
 
 def _form(tensor: Tensor) -> tuple[object, ...]:

@@ -45,6 +45,8 @@ def buffers_by_rule(
     """Group buffers by their rule; the arguments are those of :class:`FlatModel`."""
     by_rule: dict[Rule, dict[str, Tensor]] = {"mean": {}, "local": {}, "constant": {}}
     for name, tensor in buffers.items():
+        # The first matching pattern wins. Without one, a buffer is constant unless training changes it. A
+        # changing buffer is averaged, except that integer and personal ones stay with their party.
         varying: Rule = "mean" if tensor.is_floating_point() and name not in personal else "local"
         default: Rule = varying if name in changing else "constant"
         chosen: Rule = next((rule for pattern, rule in rules.items() if fnmatchcase(name, pattern)), default)

@@ -1,4 +1,7 @@
-"""Route each ATen operator to its device-local rule, or to the host if it has none."""
+"""Route each ATen operator to its device-local rule, or to the host if it has none.
+
+A rule is a function that computes an operator on a tensor that is split across devices, part by part.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +57,7 @@ class Operator:
         return getattr(torch.ops.aten, self.name, None)
 
     def _family_rule(self) -> Rule | None:
+        """Return the generic rule of a pointwise operator or of its ``_foreach_`` form, or else None."""
         if self.name.startswith("_foreach_"):
             base = getattr(torch.ops.aten, self.name.removeprefix("_foreach_"), None)
             return _RULES[FOREACH] if _is_pointwise(base) else None
@@ -116,11 +120,13 @@ def rule(*names: str) -> Callable[[_R], _R]:
 def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Compute an operator of which at least one argument is an instance of ``split_type``."""
     operator = _operator(overload)
-    if operator.composite:
+    if operator.composite:  # torch decomposes it into other operators, each of which comes back here.
         return overload._op_dk(_COMPOSITE, *args, **kwargs)
 
     call = OperatorCall(operator, {**dict(zip(operator.parameters, args, strict=False)), **kwargs})
     result: Any = NotImplemented
+    # Only the pointwise rule handles out= itself. Without a result, out= variants go through the functional
+    # operator, and all others through the host.
     if operator.rule and (not operator.outs or operator.rule is _RULES[POINTWISE]):
         result = operator.rule(call)
     if result is NotImplemented and operator.outs:
@@ -128,7 +134,7 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
     elif result is NotImplemented:
         result = _compute_on_host(call, split_type)
 
-    if operator.returns_written:
+    if operator.returns_written:  # In-place and out= variants return the very tensors that they wrote.
         written = call.tensors(operator.written)
         return written[0] if len(written) == 1 else tuple(written)
     return result
@@ -152,6 +158,7 @@ def _compute_then_copy(call: OperatorCall) -> None:
 
 
 def _compute_on_host(call: OperatorCall, split_type: type[Tensor]) -> Any:
+    """Run a call on host copies with a warning, and copy what it writes or returns back to the devices."""
     operator = call.operator
     split = next(tensor for tensor in call.tensors() if isinstance(tensor, split_type))
     if operator.changes_view:

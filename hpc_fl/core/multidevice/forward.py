@@ -78,6 +78,9 @@ class DeviceDispatcher(TorchFunctionMode):
             return func(*args, **kwargs)
 
         device = self._device_for(func, operands, kwargs)
+
+        # Three layers use a split weight where it is: linear(x, weight), embedding(ids, weight), and
+        # addmm(bias, x, weight). For any other function, `move` joins a split tensor on one device.
         if len(args) > 1 and isinstance(args[1], MultiDeviceTensor):
             devices = [part.device for part in args[1].parts]
             if func is functional.linear:
@@ -103,6 +106,7 @@ class DeviceDispatcher(TorchFunctionMode):
         name = name_of(func)
         if outputs := tensors_in(kwargs.get("out")):
             return outputs[0].device
+        # An in-place function, such as add_, writes its first operand.
         if name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__")):
             return operands[0].device
         if weights := [tensor for tensor in operands if id(tensor) in self._weights]:

@@ -2,6 +2,9 @@
 
 Selecting rows, or elements by a mask, keeps the result split. Selecting elements by position gives a plain
 tensor on the first device.
+
+A tensor is split along its ``split_dim`` into ``parts``, and a part's span is its range in that dimension and
+its device. A rule that returns NotImplemented leaves the call to the host.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ def _single_index(call: OperatorCall) -> tuple[int, Tensor] | None:
 
 
 def _indexed_dims(dim: int, index: Tensor) -> range:
+    """Return the dimensions that an index consumes: one for integers, and as many as a mask has."""
     return range(dim, dim + (index.ndim if _is_mask(index) else 1))
 
 
@@ -64,29 +68,35 @@ def _route(tensor: MultiDeviceTensor, index: Tensor) -> Iterator[tuple[Tensor, T
     if len(index):
         for extreme in torch.stack(index.aminmax()).tolist():
             wrap_index(extreme, size, "index")
-    index = index % size
+    index = index % size  # The loop above has only checked the range. This wraps the negative indices.
     for span, part in located(tensor):
         entries = ((index >= span.start) & (index < span.stop)).nonzero()[:, 0]
         yield part, entries, (index[entries] - span.start).to(span.device)
 
 
 def _read(tensor: MultiDeviceTensor, dim: int, index: Tensor) -> Any:
+    """Return ``tensor[:, ..., :, index]`` with the index at ``dim``, or NotImplemented."""
+
     def take(part: Tensor, where: Tensor) -> Any:
         return torch.ops.aten.index(part, [*[None] * dim, where])
 
     split_dim = tensor.split_dim
     if split_dim not in _indexed_dims(dim, index):
+        # Every part takes the whole index. Indexing may change the number of dimensions, so a split dimension
+        # that follows the index is counted from the end.
         rows = [take(part, gather(index, part.device)) for part in tensor.parts]
         return join_results(rows, split_dim if split_dim < dim else split_dim - tensor.ndim)
     if not _is_mask(index):
+        # Integers along the split dimension: each part fills in the entries that point into it.
         result = tensor.parts[0].new_empty(resized(tensor.shape, dim, index.numel()))
         for part, entries, local in _route(tensor, index):
             result.index_copy_(
                 dim, entries.to(result.device), part.index_select(dim, local).to(result.device)
             )
         return result.view(tensor.shape[:dim] + index.shape + tensor.shape[dim + 1 :])
-    if dim == split_dim:
+    if dim == split_dim:  # A mask that begins at the split dimension: each part takes its slice of the mask.
         return join_results([take(part, fetch(index, 0, span)) for span, part in located(tensor)], dim)
+    # The mask begins before the split dimension. If it covers all dimensions, flatten both.
     return tensor.reshape(-1)[index.reshape(-1)] if index.ndim == tensor.ndim else NotImplemented
 
 
@@ -154,19 +164,25 @@ def _write(call: OperatorCall, dim: int, index: Tensor, values: Tensor, accumula
         torch.ops.aten.index_put_(part, [*[None] * dim, where], gather(what, part.device), accumulate)
 
     if _is_mask(index) and values.ndim == 0 and not accumulate:
+        # One value for all elements under a mask.
         tensor.masked_fill_(index.bool().view(*index.shape, *[1] * len(after)), values)
     elif split_dim not in dims:
-        shape = (*before, *([int(index.count_nonzero())] if _is_mask(index) else index.shape), *after)
+        # Every part takes the whole index, and its own slice of the values. `values_dim` is the split
+        # dimension among those of the values, counted from the end.
+        selected = [int(index.count_nonzero())] if _is_mask(index) else index.shape
+        shape = (*before, *selected, *after)
         values = _expanded(values, shape)
         values_dim = split_dim - (len(shape) if split_dim < dim else tensor.ndim)
         for span, part in located(tensor):
             put(part, gather(index, span.device), fetch_broadcast(values, values_dim, span))
     elif not _is_mask(index):
+        # Integers along the split dimension: each part gets the entries that point into it.
         values = gather(values, values.device).expand(before + index.shape + after)
         values = values.reshape(*before, index.numel(), *after)
         for part, entries, local in _route(tensor, index):
             put(part, local, values.index_select(dim, entries.to(values.device)))
     elif dim == split_dim:
+        # A mask that begins at the split dimension: each part gets as many values as its slice selects.
         masks = [fetch(index, 0, span) for span in tensor.spans]
         counts = [int(mask.count_nonzero()) for mask in masks]
         pieces = values.expand(*before, sum(counts), *after).split_with_sizes(counts, dim)
@@ -216,10 +232,12 @@ def _gather_or_scatter(call: OperatorCall) -> Any:
 
     dim = wrap_index(call["dim"], tensor.ndim)
     split_dim = tensor.split_dim
+    # Along another dimension, the spans are independent if all operands are as long in the split one.
     if dim != split_dim and all(t.size(split_dim) == tensor.size(split_dim) for t in call.tensors()):
         results = [call.map(partial(fetch, dim=split_dim, span=span)).run() for span in tensor.spans]
         return tensor if call.operator.written else join_results(results, split_dim)
 
+    # For vectors, gather and scatter are plain indexing.
     if tensor.ndim != 1 or index.ndim != 1 or call["reduce"]:
         return NotImplemented
     if name == "gather":

@@ -43,6 +43,7 @@ def _cat(call: OperatorCall) -> Tensor:
 
 def _concatenate(tensors: Sequence[Tensor], dim: int) -> Tensor:
     dtype = reduce(torch.promote_types, (tensor.dtype for tensor in tensors))
+    # As in torch.cat, a tensor of shape (0,) is skipped whatever the others' shapes are.
     tensors = [tensor for tensor in tensors if tensor.shape != (0,)] or tensors[:1]
     dim = wrap_index(dim, tensors[0].ndim)
     if len({(tensor.ndim, resized(tensor.shape, dim, 0)) for tensor in tensors}) > 1:
@@ -83,7 +84,8 @@ def _stack(call: OperatorCall) -> Tensor:
 def _repeat(call: OperatorCall) -> Any:
     tensor = call["self"]
     repeats = call["repeats"]
-    dim = tensor.split_dim + len(repeats) - tensor.ndim
+    dim = tensor.split_dim + len(repeats) - tensor.ndim  # Extra repeats add dimensions at the front.
     if len(repeats) < tensor.ndim or repeats[dim] < 1:
         return NotImplemented
+    # Along the split dimension the sequence of parts is repeated, and along all others each part itself.
     return join_results([part.repeat(resized(repeats, dim, 1)) for part in tensor.parts * repeats[dim]], dim)

@@ -102,6 +102,7 @@ def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: 
         # Ids outside the vocabulary go to the first or last shard, whose lookup reports them.
         inside = ((local >= 0) | (number == 0)) & ((local < len(rows)) | (number == last))
         local_padding = padding - start if padding is not None and 0 <= padding - start < len(rows) else None
+        # The ids of other shards look up row 0, and their vectors are zeroed before the sum.
         vectors = functional.embedding(local * inside, rows, local_padding)
         total = total + vectors.masked_fill(~inside.unsqueeze(-1), 0).to(devices[0])
         start += len(rows)

@@ -30,6 +30,7 @@ class DeviceLayout:
         starts = [0, *(span.stop for span in spans[:-1])]
         if [span.start for span in spans] != starts or any(span.length < 0 for span in spans):
             raise ValueError(f"A layout needs consecutive spans that start at 0, got {spans}.")
+        # Empty spans are dropped, but an empty vector keeps one, which names its device.
         object.__setattr__(self, "spans", tuple(span for span in spans if span.length) or spans[:1])
 
     @classmethod
@@ -40,7 +41,9 @@ class DeviceLayout:
         stop = 0
         for length, name in [piece for piece in pieces if piece[0]] or pieces[:1]:
             device = _indexed(name)
-            start = spans.pop().start if spans and spans[-1].device == device else stop
+            start = stop
+            if spans and spans[-1].device == device:  # Replace the previous span by a longer one.
+                start = spans.pop().start
             stop += length
             spans.append(DeviceSpan(start, stop, device))
         return cls(spans)
@@ -76,6 +79,7 @@ class DeviceLayout:
         """Allocate a tensor of shape (*leading, n) with contiguous parts and one allocation per device."""
         if len(self.spans) == 1:
             return torch.empty((*leading, self.n), dtype=dtype, device=self.spans[0].device)
+        # Each device's allocation is cut into a block for each of its spans, which take them in order.
         blocks = {}
         for device in self.devices:
             sizes = [prod(leading) * span.length for span in self.spans if span.device == device]

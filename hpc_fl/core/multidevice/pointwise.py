@@ -28,6 +28,7 @@ from hpc_fl.core.multidevice.tensor import (
 
 def broadcast_shape(*shapes: Sequence[int]) -> tuple[int, ...]:
     """Return the broadcast shape. Unlike ``torch.broadcast_shapes``, this does not import SymPy."""
+    # For each dimension, from the last to the first: the sizes other than 1, of which there may be only one.
     sizes = [set(column) - {1} for column in zip_longest(*map(reversed, shapes), fillvalue=1)]
     if any(len(size) > 1 for size in sizes):
         raise MultiDeviceError(f"The shapes {[tuple(shape) for shape in shapes]} cannot be broadcast.")
@@ -70,19 +71,22 @@ def _pointwise(call: OperatorCall, workplace: torch.device | None = None) -> Any
             return NotImplemented
         raise MultiDeviceError(f"{operator.name}_: cannot write shape {shape} to {tuple(written[0].shape)}.")
 
+    # The first split tensor sets the spans. `dim` counts from the end, so it also fits broadcast operands.
     split = next(tensor for tensor in written + inputs if isinstance(tensor, MultiDeviceTensor))
     dim = split.split_dim - split.ndim
-    if written and written[0] is not split:
+    if written and written[0] is not split:  # The output is a plain tensor, so compute where it is.
         workplace = written[0].device
     call = call.map(partial(unaliased, targets=written))
 
     results = []
+    # A tensor of one part may itself be broadcast along `dim`, so its span takes the result's length.
     spans = split.spans if len(split.spans) > 1 else [DeviceSpan(0, shape[dim], split.device)]
     for span in spans:
         local = call.map(
             partial(fetch_broadcast, dim=dim, span=span._replace(device=workplace or span.device))
         )
         result = local.run()
+        # If the operator has written a fetched copy instead of the target's own part, copy that back.
         for target, value in zip(written, local.tensors(operator.written), strict=True):
             if (destination := section(target, dim, span)) is not value:
                 destination.copy_(value)
@@ -106,7 +110,7 @@ def _random(call: OperatorCall) -> Any:
 @rule(FOREACH, "_foreach_zero", "_foreach_copy", "_fused_sgd", "_fused_adam", "_fused_adamw")
 def _foreach(call: OperatorCall) -> Any:
     """Run an operator over lists of tensors, one position of the lists at a time."""
-    if isinstance(call["scalars"], Tensor):
+    if isinstance(call["scalars"], Tensor):  # Use the overload that takes a list, which is split below.
         return call.operator.overload.overloadpacket(
             **{**call.arguments, "scalars": call["scalars"].tolist()}
         )
@@ -167,6 +171,7 @@ def _allocate(call: OperatorCall) -> Tensor:
         ]
         result = from_parts(parts, dim)
 
+    # The kind is "empty", "zeros", "ones" or "full".
     kind = call.operator.name.removeprefix("new_").removesuffix("_like")
     return result if kind == "empty" else result.fill_({"zeros": 0, "ones": 1}.get(kind, call["fill_value"]))
 

@@ -14,6 +14,7 @@ from hpc_fl.core.multidevice.tensor import DeviceSpan, MultiDeviceTensor, fetch,
 
 
 def _factors(call: OperatorCall) -> tuple[Tensor, Tensor]:
+    """Return the two factors of a call after checking them. In addmv and addmm they follow the addend."""
     left, right = call.tensors()[-2:]
     dims = {"dot": (1, 1), "mv": (2, 1), "mm": (2, 2)}[call.operator.name.removeprefix("add")]
     if (left.ndim, right.ndim) != dims or left.shape[-1] != right.shape[0] or left.dtype != right.dtype:
@@ -32,6 +33,8 @@ def _local_factors(left: Tensor, right: Tensor, dim: int, span: DeviceSpan) -> t
 
 
 def _multiply(left: Tensor, right: Tensor) -> Any:
+    """Return ``left @ right``, where either factor may be split across devices."""
+    # A left factor split by rows (dim 0), or a right one by columns (dim 1), gives a product split alike.
     for dim, factor in enumerate((left, right)):
         if isinstance(factor, MultiDeviceTensor) and factor.ndim == 2 and factor.split_dim == dim:
             return join_results(
@@ -71,6 +74,7 @@ def _add_product(call: OperatorCall) -> Any:
 
     if not isinstance(target, MultiDeviceTensor):
         product = _multiply(left, right).to(target.device)
+        # target = beta * target + alpha * product. As in torch, beta = 0 also discards the target's NaNs.
         return (target.mul_(beta) if beta else target.zero_()).add_(product, alpha=alpha)
     left = unaliased(left, [target])
     right = unaliased(right, [target])

@@ -32,6 +32,7 @@ def _along(*names: str) -> Callable[[_Combine], Rule]:
         def compute(call: OperatorCall) -> Any:
             tensor = call["self"]
             named = call["dim"]
+            # `dim` is one number, a list, or else None or empty for all dimensions.
             named = [named] if isinstance(named, int) else named or range(tensor.ndim)
             dims = [wrap_index(dim, tensor.ndim) for dim in named]
             if call["dim"] == [] and call.operator.name in ("any", "all"):
@@ -39,6 +40,8 @@ def _along(*names: str) -> Callable[[_Combine], Rule]:
             if tensor.split_dim in dims:
                 return combine(call, tensor, dims)
 
+            # The parts are independent. Without keepdim, each reduced dimension before the split one moves
+            # that to the left. A result is a tensor, or a tuple such as (values, indices).
             results = [call.run(self=part) for part in tensor.parts]
             first = results[0] if isinstance(results[0], Tensor) else results[0][0]
             dropped = sum(dim < tensor.split_dim for dim in dims) if first.ndim < tensor.ndim else 0
@@ -78,12 +81,12 @@ def _accumulate(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> 
     if widened:
         call = call.replace(dtype=torch.float32)
     results = [call.run(self=part) for part in tensor.parts]
-    if name == "mean" and len(results) > 1:
+    if name == "mean" and len(results) > 1:  # Weight each part's mean by its length, so that they add up.
         for result, span in zip(results, tensor.spans, strict=True):
             result.mul_(span.length / tensor.shape[tensor.split_dim])
 
     partials = _stacked(results, tensor)
-    if call["ord"]:
+    if call["ord"]:  # A p-norm is the p-norm of the parts' norms. The 0-norm is a count, and is summed.
         total: Tensor = torch.linalg.vector_norm(partials, call["ord"], 0)
     else:
         total = partials.prod(0) if name == "prod" else partials.sum(0)
@@ -110,6 +113,7 @@ def _extremum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) ->
             return extremum(_stacked(map(extremum, tensor.parts), tensor))
         return extremum(tensor.reshape(-1), 0).indices.view([1] * tensor.ndim if call["keepdim"] else [])
 
+    # Find each part's extremum, then the part that wins, and take that part's index plus the part's start.
     by_part = [(extremum(part, dims[0], call["keepdim"]), span.start) for span, part in located(tensor)]
     values, winners = extremum(_stacked((best.values for best, _ in by_part), tensor), 0)
     indices = _stacked((best.indices + start for best, start in by_part), tensor).gather(0, winners[None])[0]
@@ -123,7 +127,7 @@ def _topk(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any
     dim = dims[0]
     if k > tensor.shape[dim]:
         raise MultiDeviceError(f"topk: k is {k}, but dimension {dim} has {tensor.shape[dim]} elements.")
-    values, indices = call.run(self=tensor.parts[0], k=0)
+    values, indices = call.run(self=tensor.parts[0], k=0)  # empty, but of the right shape and dtype
     for span, part in located(tensor):
         candidates, positions = call.run(self=part, k=min(k, span.length))
         values = torch.cat([values, candidates.to(tensor.device)], dim)
@@ -155,6 +159,7 @@ def _select(tensor: MultiDeviceTensor, k: int) -> float:
     parts = [part.reshape(-1) for part in tensor.parts]
     while True:
         longest = max(parts, key=len)
+        # The pivot is the median of an evenly spaced sample. It is NaN only if the whole sample is.
         pivot = longest[:: len(longest) // _PIVOT_SAMPLE + 1].nanmedian()
         if pivot.isnan():
             parts = [part[~part.isnan()] for part in parts]
@@ -166,7 +171,7 @@ def _select(tensor: MultiDeviceTensor, k: int) -> float:
             k = k - not_above
         else:
             parts = [part[part < value] for part in parts]
-            if k > sum(map(len, parts)):
+            if k > sum(map(len, parts)):  # The k-th is neither above nor below the pivot.
                 return value
 
 
@@ -175,7 +180,7 @@ def _cumsum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> A
     results: list[Tensor] = []
     for part in tensor.parts:
         result = call.run(self=part)
-        if results:
+        if results:  # Continue from the last sums of the previous part.
             result += results[-1].narrow(dims[0], -1, 1).to(result.device)
         results.append(result)
     return join_results(results, dims[0])

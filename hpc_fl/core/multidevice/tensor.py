@@ -53,7 +53,7 @@ class MultiDeviceTensor(Tensor):
         cls, parts: Sequence[Tensor], dim: int = -1, strides: Sequence[int] | None = None
     ) -> MultiDeviceTensor:
         dim = _check_parts(parts, dim)
-        parts = [part for part in parts if part.shape[dim]] or parts[:1]
+        parts = [part for part in parts if part.shape[dim]] or parts[:1]  # An empty tensor keeps one part.
         bounds = [0, *accumulate(part.shape[dim] for part in parts)]
         first = parts[0]
         shape = resized(first.shape, dim, bounds[-1])
@@ -88,6 +88,7 @@ class MultiDeviceTensor(Tensor):
             value = MultiDeviceTensor([value])
         if not isinstance(value, MultiDeviceTensor):
             raise MultiDeviceError(f"Cannot assign a plain tensor to the data of {self!r}. Use copy_().")
+        # Call torch's own setter, which this property hides.
         vars(torch._C.TensorBase)["data"].__set__(self, value)
         self.parts = value.parts
         self.spans = value.spans

@@ -29,7 +29,7 @@ def _view_rule(*names: str) -> Callable[[_ViewRule], Rule]:
     def register(find_parts: _ViewRule) -> Rule:
         def make_view(call: OperatorCall) -> Any:
             base = call["self"]
-            if call.operator.written:
+            if call.operator.written:  # An in-place variant, such as squeeze_, turns the base into the view.
                 base.data = call.operator.functional(**call.arguments)
                 return base
             unsplit = call.run(self=_unsplit(base))
@@ -64,6 +64,8 @@ def _slice(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts
     parts = []
     for span, part in located(base):
         if start < span.stop and span.start < stop:
+            # If the slice began in an earlier part, offset is negative, and offset % step is its first
+            # position in this part.
             offset = start - span.start
             parts.append(call.run(self=part, start=max(offset, offset % step), end=stop - span.start))
     return parts, dim
@@ -73,7 +75,8 @@ def _slice(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts
 def _select(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
     dim = call["dim"] % base.ndim
     if dim != base.split_dim:
-        return _each(call), base.split_dim - (dim < base.split_dim)
+        # Dropping an earlier dimension moves the split dimension to the left.
+        return _each(call), base.split_dim - (1 if dim < base.split_dim else 0)
     index = call["index"] % base.shape[dim]
     return [
         part.select(dim, index - span.start)
@@ -110,7 +113,11 @@ def _reshape(call: OperatorCall, base: MultiDeviceTensor, shape: torch.Size) -> 
 
 
 def _view_parts(parts: Sequence[Tensor], rows: int, shape: torch.Size) -> _Parts | None:
-    """View parts that alternate ``rows`` times as slices along one dimension of ``shape``, if possible."""
+    """Return the parts as views that are split along one dimension of ``shape``, or None if none fits.
+
+    ``rows`` is the product of the sizes before the old split dimension. The new one must have the same
+    product before it, and each part must hold a whole number of its slices.
+    """
     for dim in range(len(shape)):
         slice_size = rows * prod(shape[dim + 1 :])
         if prod(shape[:dim]) == rows and all(part.numel() % slice_size == 0 for part in parts):

@@ -110,7 +110,7 @@ def _finite(value: object) -> object:
 def _write_line(file: TextIO, record: Mapping[str, Any]) -> None:
     try:
         line = _ENCODER.encode(record)
-    except ValueError:
+    except ValueError:  # The encoder refuses NaN and infinity. Only then is the record searched for them.
         line = _ENCODER.encode(_finite(record))
     try:
         file.write(line + "\n")
@@ -165,7 +165,7 @@ def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
     def round_of(line: bytes) -> Any:
         try:
             return json.loads(line).get("round")
-        except (ValueError, AttributeError):  # The disk was full.
+        except (ValueError, AttributeError):  # A full disk has cut the line. As a later round, it is dropped.
             return last_round + 1
 
     with path.open("rb") as file, _mapped_or_read(file) as text:

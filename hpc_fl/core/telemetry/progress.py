@@ -155,10 +155,10 @@ class ProgressSink:
         self._clock = clock
         self._totals = Totals()
         self._started: events.RunStarted | None = None
-        self._shown = self._passed = 0
+        self._shown = self._passed = 0  # the last round that was displayed, and the last that has ended
         self._next_show = float("-inf")
         self._latest: events.RoundFinished | None = None
-        self._origin: tuple[float, int] | None = None
+        self._origin: tuple[float, int] | None = None  # the time and number of the first round that ended
         self._heartbeat: Heartbeat | None = None
         self._drawing = threading.Lock()
 

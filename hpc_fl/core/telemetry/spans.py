@@ -48,6 +48,7 @@ class Trace:
     def write(self, path: Path) -> None:
         """Write the spans as trace events in JSON (pid is the rank, times in microseconds since 1970)."""
         names = list(self._ids)
+        # "ph" is an event's type: "M" for metadata, and "X" for a span with a duration.
         label = {"ph": "M", "pid": self.rank}
         events: list[dict[str, Any]] = [
             label | {"name": "process_name", "args": {"name": f"rank {self.rank}"}},

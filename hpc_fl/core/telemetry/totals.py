@@ -111,7 +111,7 @@ class Totals:
         self.simulated |= "bytes_simulated" in record
         self.gossip = describe_gossip(record) or self.gossip
 
-        if "loss" in record:
+        if "loss" in record:  # This round has an evaluation.
             self.estimated = set(record.get("estimated", ()))
             self.sampled = set(record.get("sampled", ()))
             if "party_accuracy" in self.sampled:
@@ -120,6 +120,7 @@ class Totals:
                 self.estimated.update(METRICS + name for name in record.get("metrics") or ())
 
         for key in SCORES:
+            # A score in _SPREADS is a dictionary of statistics over the parties, of which the mean counts.
             holder, name = (record.get(key) or {}, "mean") if key in _SPREADS else (record, key)
             if name in holder:
                 value = holder[name]  # null stands for NaN, as in a file
@@ -209,13 +210,14 @@ def _traffic_rows(totals: Totals, span: str) -> dict[str, str]:
     largest_first = sorted(kinds.items(), key=lambda item: -item[1])
     least, mean, most = map(format_bytes, (min(by_rank), total / len(by_rank), max(by_rank)))
     per_rank = f"{mean} mean, {least} to {most}" if least != most else f"{mean} each"
+    would_send = ""
+    if totals.simulated:
+        would_send = f"{format_bytes(totals.bytes_training)} in training, from a rank each"
     return {
         "bytes sent": f"{format_bytes(total)} {span}" if total else "",
         "  by rank": per_rank if total else "",
         "  by kind": ", ".join(f"{kind} {format_bytes(sent)}" for kind, sent in largest_first),
-        "parties would send": f"{format_bytes(totals.bytes_training)} in training, from a rank each"
-        if totals.simulated
-        else "",
+        "parties would send": would_send,
     }
 
 
@@ -230,7 +232,7 @@ def _time_rows(totals: Totals) -> dict[str, str]:
     by_phase = {
         f"  {phase}": f"{format_seconds(seconds):>7} {100 * seconds / whole:>4.0f} %"
         for phase, seconds in totals.phase_seconds.items()
-        if round(100 * seconds / whole)
+        if round(100 * seconds / whole)  # A phase that would show as 0 % is omitted.
     }
     return {"time in rounds": overall} | by_phase
 

@@ -36,7 +36,7 @@ def format_seconds(seconds: float) -> str:
     """Return a duration: "1.52 ms", "12.3 s" and, from two minutes on "0:02:05" (h:mm:ss)."""
     if seconds >= 120:
         return format_clock(seconds)
-    if 0 < seconds < 0.9995:
+    if 0 < seconds < 0.9995:  # From there on, rounding would give "1000 ms".
         return f"{_three_digits(seconds * 1e3)} ms"
     return f"{_three_digits(seconds)} s"
 
