@@ -1,4 +1,9 @@
-"""One rank's copy of a round's state in memory, and the choice of the commit to recover from."""
+"""One rank's copy of a round's state in memory, and the choice of the commit to recover from.
+
+A round is first "prepared": each rank sends replicas of its parties' state to its buddies, which are a few
+other ranks. It is "committed" once a rank knows that all have prepared it. A generation is one fixed group of
+workers, and a session is one start of training within it. A commit's id is ``SESSION_NAME-ROUND``.
+"""
 
 from __future__ import annotations
 
@@ -138,6 +143,7 @@ def choose(
     Returns:
         The choice, or None. Also the round of the newest committed state, or None if no rank has any.
     """
+    # For each commit's id: the (rank, summary) of every copy. All copies have the same "order".
     copies: dict[str, list[tuple[int, Mapping[str, Any]]]] = {}
     for rank, summaries in enumerate(held):
         for summary in summaries:
@@ -151,6 +157,7 @@ def choose(
         if contents is None and _is_lacking(held, present, first_summary):
             continue
         choice = _assemble(commit_copies, contents, whole=whole)
+        # A committed round ends the search, even if too much of it is lost. order[-1] is the round.
         if choice is not None or contents is not None:
             return choice, first_summary["order"][-1]
     return None, None
@@ -184,7 +191,7 @@ def _assemble(
     sources = {owner: rank for rank, owner, _, _ in best_last}
     originals = {owner for _, owner, _, original in offers if original}
 
-    if contents is None:
+    if contents is None:  # The round is only prepared, so its contents are known only from the parts.
         known = {owner: content for _, owner, content, _ in offers}
         if whole and len(known) < len(workers):
             return None
@@ -194,6 +201,7 @@ def _assemble(
     ):
         return None
 
+    # Droppable state has no replica, so it is lost with the original.
     lost = [
         owner
         for owner, content in enumerate(contents)
@@ -211,12 +219,13 @@ def buddies(hosts: Sequence[str], replicas: int) -> list[list[int]]:
     with the fewest replicas, and then to the next in the ring.
     """
     size = len(hosts)
-    host_of = np.unique(list(hosts), return_inverse=True)[1]
+    host_of = np.unique(list(hosts), return_inverse=True)[1]  # a number for each rank's host
     chosen: list[list[int]] = [[] for _ in hosts]
     load = np.zeros(size, np.int64)
     for _ in range(min(replicas, size - 1)):
         for rank in range(size):
             holders = [rank, *chosen[rank]]
+            # (holders, size) -> (size,): whether each rank's host is that of any holder
             has_copy = (host_of == host_of[holders, None]).any(0)
             # The three criteria are the digits of one number in base ``size``.
             cost = (has_copy * size + load) * size + (np.arange(size) - rank) % size

@@ -3,6 +3,9 @@
 An error on one worker looks like a fault to the others, so all regroup first. They then share what happened,
 and take the same decision. A worker whose host may be at fault drops out. If the same class of error then
 recurs before the round has ended, the cause has moved with the work, and the run ends.
+
+A generation is one fixed group of workers. A "fault" is the loss of a worker or a link, and an "error" is an
+exception of a worker's own. A worker that has ever committed a round is a veteran, and any other a newcomer.
 """
 
 from __future__ import annotations
@@ -125,10 +128,15 @@ class Failures:
         failed = [rank for rank, report in enumerate(reports) if report.code]
         if not failed:
             return
-        if (full_for := max(report.full_for for report in reports)) >= 0:
+
+        # 1. A full disk may get space again, so all wait and retry.
+        full_for = max(report.full_for for report in reports)
+        if full_for >= 0:
             self._wait_for_space(transport, full_for)
             return
 
+        # 2. If the failed generation was the first try of some newcomers, they are blamed and sent away.
+        # Like _drop and _end below, _send_away does not return.
         failed_generation = reports[failed[0]].generation
         participants = [rank for rank, report in enumerate(reports) if report.generation == failed_generation]
         newcomers = [rank for rank in participants if not reports[rank].tried]
@@ -138,6 +146,7 @@ class Failures:
             reason = reports[min(failed_newcomers or failed)].text or "the run could not start with it"
             _send_away(transport, newcomers, f"{names} was refused: {reason}", error)
 
+        # 3. Workers whose host may be at fault drop out, if enough others remain. Otherwise the run ends.
         if suspects := self._suspects(reports):
             self._recurring |= {reports[rank].kind for rank in suspects}
             self._drop(transport, generation, suspects, error)
@@ -147,17 +156,19 @@ class Failures:
         """Return the ranks without which the others should try again, if there are any."""
         suspects = [rank for rank, report in enumerate(reports) if report.kind and report.tried]
         recurring = {kind for report in reports for kind in report.recurring}
+        # Another host would not help against an error that has recurred, or against a wrong configuration.
         if any(report.kind in recurring or report.code == EXIT_CONFIG for report in reports):
             return []
 
         veterans = sum(report.tried for report in reports)
         spares = min(report.spares for report in reports)
-        entering = spares + len(reports) - veterans
+        entering = spares + len(reports) - veterans  # the spares and the newcomers
         return suspects if self.membership.can_continue(veterans - len(suspects), veterans, entering) else []
 
     def _drop(
         self, transport: Transport, generation: Generation, ranks: list[int], error: Exception | None
     ) -> NoReturn:
+        """Make the workers of ``ranks`` print their error and exit. The others raise DeadRanksError."""
         if error is not None and transport.rank in ranks:
             text = f"{generation.workers[transport.rank]} drops out after a {type(error).__name__}"
             if gate_of(transport) is None:
@@ -202,7 +213,7 @@ class Failures:
         if full_for > wait:
             self.membership.finish(EXIT_RESUME)
             raise RunEndedError(f"the disk has been full for {wait:g} s (elastic.wait)", EXIT_RESUME)
-        if transport.rank == 0 and not full_for:
+        if transport.rank == 0 and not full_for:  # It is 0 only in the first report of a full disk.
             text = (
                 f"the disk is full; training pauses for up to {wait:g} s (elastic.wait) until there is space"
             )
@@ -210,6 +221,8 @@ class Failures:
         time.sleep(_RETRY_SECONDS)
 
     def _end(self, transport: Transport, error: Exception | None, failed: list[int], code: int) -> NoReturn:
+        """End the run on all workers with the exit code ``code``."""
+        # The first failed rank prints for all. If data are private to sites (a gate), each prints its own.
         alone = transport.size == 1
         if (
             error is not None

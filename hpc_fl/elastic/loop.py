@@ -6,6 +6,8 @@
     worker 1   attempt --x
     worker 2   attempt ------> fault --> form --> restore the last commit --> attempt --> finish
     spare      wait -------------------> form --> receive the last commit --> attempt --> finish
+
+A generation is one fixed group of workers, and a commit is a round's state that the workers hold in memory.
 """
 
 from __future__ import annotations
@@ -85,6 +87,7 @@ class Attempt:
         membership = self.membership
         last_round = max((commit.round for commit in self.replicas.held), default=None)
         leaves = membership.leaving() is not None
+        # What each rank has heard is sent along with the commit, so that all reach the same verdict.
         flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
         table = self.replicas.commit(self.transport, snapshot, droppable, (*flags, membership.spares))
         joining, stop, store_lost, leaving, spares = table.T  # Each has one entry per rank.
@@ -101,6 +104,8 @@ class Attempt:
         if stop.any():
             return Verdict(stop=membership.stop or "a signal to the launcher")
 
+        # If too few would stay, the leaving workers hand over: they stay for one more generation, with the
+        # spares. If even that leaves too few, the run stops.
         staying = int((leaving == 0).sum())
         waiting = int(spares.min())
         membership.handing_over = False
@@ -169,12 +174,13 @@ def run_elastic(
         failures.regrouped(previous_generation, generation)
         previous_generation = generation
 
+        # The list stays empty on a worker that only waits, because an attempt may itself return None.
         results = []
         cleanup = ExitStack()
         try:
             transport = wrap(generation.transport)
             failures.settle(transport, generation)
-        except TransportError:
+        except TransportError:  # The group has already changed again.
             continue
 
         try:
@@ -211,7 +217,7 @@ def _active_ranks(transport: Transport, replicas: Replicas, multiple: int) -> Tr
     active = transport.size - transport.size % multiple
     if active in (0, transport.size):
         return transport
-    if not replicas.private:
+    if not replicas.private:  # The ranks that will wait may hold party state that the others need.
         replicas.hand_over(transport, active)
     group = transport.split(transport.rank >= active)
     return group if transport.rank < active else None
@@ -219,6 +225,7 @@ def _active_ranks(transport: Transport, replicas: Replicas, multiple: int) -> Tr
 
 def _report_losses(membership: Membership, before: Generation | None, now: Generation) -> None:
     """Name the workers that are gone, unless a coordinator has done so."""
+    # Only a membership with a coordinator has a run_id.
     gone = [] if before is None else [name for name in before.workers if name not in now.workers]
     if before is not None and gone and now.transport.rank == 0 and not membership.run_id:
         text = f"{listed(gone)} died; continuing with {len(now.workers)} of {len(before.workers)} ranks"

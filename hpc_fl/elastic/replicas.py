@@ -6,7 +6,8 @@
     commit    one allgather, which completes on a rank only if every rank has prepared
     keep      each rank overwrites its copy of the round before
 
-A rank that fails in the allgather keeps both rounds, because another may have overwritten the older one.
+A rank that fails in the allgather keeps both rounds, because another may have overwritten the older one. A
+rank's buddies are the ranks that keep replicas of its parties' state.
 """
 
 from __future__ import annotations
@@ -99,6 +100,7 @@ class Replicas:
         """
         transport = declare(transport, COMMITS)
         summaries = [commit.summary() for commit in self.held]
+        # Each rank also proposes a random name. Rank 0's becomes the prefix of the new commits' ids.
         held, names = zip(*allgather_json(transport, [summaries, secrets.token_hex(8)]), strict=True)
         if generation is not None:
             self._begin(transport, generation, names[0])
@@ -119,6 +121,8 @@ class Replicas:
         return Found(choice, meta, newest)
 
     def _begin(self, transport: Transport, generation: Generation, name: str) -> None:
+        """Start a session of commits, and choose the buddies that this rank sends to and receives from."""
+        # The epoch is (generation, session within that generation).
         session = self._epoch[1] + 1 if self._epoch[0] == generation.number else 0
         self._epoch = (generation.number, session)
         self._epoch_id = name
@@ -147,6 +151,7 @@ class Replicas:
 
         shared = self._fetch_shared(declare(transport, SHARED_STATE), choice, local_copy)
         if self.private:
+            # Party state never leaves its rank. A rank that missed this commit uses its newest earlier one.
             committed = (commit for commit in reversed(self.held) if commit.contents is not None)
             local_copy = local_copy or next(committed, None)
             parts = [] if local_copy is None else [part.tensors for part in local_copy.parts.values()]
@@ -162,6 +167,7 @@ class Replicas:
         return Snapshot(choice.round, shared, parties, found.meta, party_ids)
 
     def _fetch_shared(self, transport: Transport, choice: Choice, own: Commit | None) -> dict[str, Tensor]:
+        """Return a copy of the shared tensors. The ranks that hold them take turns to serve the others."""
         holders = choice.holders
         lacking = sorted(set(range(transport.size)).difference(choice.holders))
         source_of = {rank: holders[index % len(holders)] for index, rank in enumerate(lacking)}
@@ -183,7 +189,7 @@ class Replicas:
         if own is not None and rank in senders:
             parts = [own.parts[owner].tensors for owner, source in choice.sources.items() if source == rank]
             outgoing = {dest: TensorMessage(_of_parties(parts, ids)) for dest, ids in enumerate(hosted)}
-        kept = _cloned(outgoing.pop(rank).tensors) if outgoing else {}
+        kept = _cloned(outgoing.pop(rank).tensors) if outgoing else {}  # the message to this rank itself
 
         other_senders = [sender for sender in senders if sender != rank]
         received = self._exchange(transport, outgoing, other_senders, RECOVERY)
@@ -211,6 +217,8 @@ class Replicas:
         """
         rank = transport.rank
         transport = declare(transport, COMMITS)
+
+        # Flatten the party state into host tensors named PARTY/NAME.
         states = snapshot.parties.items()
         current = {
             f"{party}/{name}": _on_host(tensor) for party, state in states for name, tensor in state.items()
@@ -260,6 +268,8 @@ class Replicas:
         received = self._exchange(
             transport, dict.fromkeys(self._targets, changes), self._sources, REPLICATION
         )
+
+        # A replica is the last one plus the changed tensors, minus the removed ones.
         parts = {}
         for source, message in received.items():
             content, removed = message.note
@@ -293,6 +303,7 @@ class Replicas:
             self.held.append(commit)
             return
         local_copy.contents = local_copy.contents or commit.contents
+        # This worker's own parts take precedence over the other's replicas, but not over its originals.
         originals = {owner: part for owner, part in commit.parts.items() if part.original}
         local_copy.parts = commit.parts | local_copy.parts | originals
 
@@ -312,6 +323,7 @@ def _on_host(tensor: Tensor) -> Tensor:
 def _same(one: Tensor, other: Tensor) -> bool:
     """Return whether two contiguous host tensors are bitwise identical. It stops at the first difference."""
     alike = one.dtype == other.dtype and one.shape == other.shape
+    # memcmp returns 0 for equal bytes. It is not called on empty tensors, which may have no address.
     return alike and not (one.nbytes and _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes))
 
 

@@ -98,6 +98,7 @@ def read_checkpoint(root: Path, round_: int, warn: Callable[[str], None]) -> lis
     ranks = snapshot.meta[FOLDER_RANKS]
     states = snapshot.parties.items()
     tensors = {f"{party}/{name}": tensor for party, state in states for name, tensor in state.items()}
+    # The checkpoint holds the parties of all its ranks together, so the first rank's part gets all tensors.
     parts = {rank: Part(tensors if rank == ranks[0] else {}, contents[rank], original=True) for rank in ranks}
     return [Commit(id_, (0, 0, round_), workers, snapshot.meta, snapshot.tensors, parts, contents)]
 

@@ -55,6 +55,7 @@ def admit(
     try:
         membership = StoreMembership(ticket, facts, timeout=timeout)
     except ConfigError as error:
+        # A spare of the launcher that cannot connect has started after the run's end, which is no failure.
         if ticket.spare and ticket.slot is not None and isinstance(error.__context__, ConnectionError):
             print_and_log(__name__, logging.WARNING, f"this spare exits: {error}")
             raise SystemExit(EXIT_OK) from None

@@ -97,7 +97,7 @@ class Admission:
         """Handle the next traffic, waiting at most ``seconds`` for it. Return the newly admitted workers."""
         admitted = []
         for key, _ in self._selector.select(seconds):
-            if key.data is None:
+            if key.data is None:  # Only the listener is registered without a Connection.
                 self._accept()
             elif self._read(key.data):
                 admitted.append(key.data)
@@ -129,13 +129,14 @@ class Admission:
                     connection.finished = int(message["finished"])
                 elif not connection.closed:
                     self._answer(connection, message)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except (OSError, ValueError, KeyError, TypeError, AttributeError):  # A malformed message ends it too.
             data = b""
         if not data:
             self.drop(connection)
         return connection.contact is not None and not was_admitted
 
     def _answer(self, connection: Connection, greeting: Mapping[str, Any]) -> None:
+        """Admit a worker whose secret and settings are the run's, or else refuse it and say why."""
         hostname = _shown(greeting["hostname"])
         expected = self.ticket.prove(connection.challenge)
         if hmac.compare_digest(str(greeting["proof"]).encode(), expected.encode()):
@@ -150,6 +151,7 @@ class Admission:
             return
 
         address, port = greeting["ping"]
+        # The first worker that reports a setting fixes its value for the run.
         self._facts = dict(greeting["facts"]) | self._facts
         # A process that inherits a worker's environment must not take that worker's place.
         connection.slot = None if greeting["slot"] in self._slots else greeting["slot"]

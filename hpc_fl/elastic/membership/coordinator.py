@@ -127,6 +127,7 @@ class Coordinator:
         self.close()
 
     def _serve(self) -> None:
+        """Poll the connections and decide, until the run ends. ``clock`` is the coordinator's own time."""
         clock = 0.0
         last_tick = time.monotonic()
         broken_at = 0.0
@@ -134,6 +135,7 @@ class Coordinator:
             while self.code is None and not self._closing.is_set():
                 if not self._group.announcement.broken:
                     broken_at = clock
+                # Poll quickly in the first second after a generation has ended, so that regrouping is fast.
                 eager = self._group.announcement.broken and clock - broken_at < 1
                 admitted = self._admission.poll(_EAGER_SECONDS if eager else self._rules.interval / 2)
 
@@ -142,7 +144,7 @@ class Coordinator:
                 clock = clock + min(now - last_tick, self._rules.interval + BEAT)
                 last_tick = now
                 self._step(admitted, clock)
-            self._closing.wait()
+            self._closing.wait()  # After the run's end, the store stays open until close().
         finally:
             self.code = EXIT_FAILURE if self.code is None else self.code
             self._admission.close()
@@ -167,7 +169,7 @@ class Coordinator:
             for connection in self._connections.values()
             if connection.finished is not None
         ]
-        if not exit_codes:
+        if not exit_codes:  # Once a worker has reported the run's end, a closed connection is no loss.
             self._forget_closed()
 
         group.announcement = replace(group.announcement, stop=self._stop)
@@ -177,10 +179,11 @@ class Coordinator:
             self._end(exit_codes[0], reason="", finished=True)
             return
 
+        # Decisions begin with the first contact, or once every process that could make one has exited.
         if group.end is None and (self.contacted or not group.starters):
             group.decide(now)
         if group.end is not None:
-            self._say(group.end[1])
+            self._say(group.end[1])  # group.end is (exit code, reason).
             self._end(*group.end, finished=False)
         else:
             self._send_away()
@@ -206,6 +209,7 @@ class Coordinator:
         self._pings.ping(now, (id_ for id_, peer in peers.items() if max(peer.heard, peer.answered) < late))
 
     def _read_exits(self) -> None:
+        """Apply the exits of processes that the launcher has reported through :meth:`exited`."""
         group = self._group
         while not self._exits.empty():
             slot, code = self._exits.get()
@@ -249,6 +253,7 @@ class Coordinator:
         current = replace(current, roster=roster, port=self._meeting[1].port if self._meeting else 0)
         if current != self._published:
             for contact in set(roster).difference(self._published.roster):
+                # Create the key unless the worker has done so, because reading a missing key would block.
                 self._store.compare_set(status_key(contact.id), "", json.dumps(asdict(Status())))
             self._published = current
             self._write_announcement()

@@ -4,6 +4,9 @@
 
     starting --all founders wait--> running --a worker or link is lost, or newcomers enter--> broken
                                        ^------------- a quorum of the survivors waits -----------+
+
+A generation is one fixed group of workers, and the founders are the workers that were started for the first.
+A "side" is a set of workers that all answer each other's pings.
 """
 
 from __future__ import annotations
@@ -77,9 +80,9 @@ class Group:
         self._say = say
         self._spares = spares
         self._now = 0.0
-        self._progress = 0.0
+        self._progress = 0.0  # the time of the last commit or announcement
         self._first_contact = inf
-        self._short_since: float | None = None
+        self._short_since: float | None = None  # the time since which there have been too few workers
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
         self._member_slots: set[int | None] = set()
@@ -134,6 +137,7 @@ class Group:
 
     def _found(self) -> None:
         """Form the first generation once every founder waits. After ``wait``, half of them are enough."""
+        # While `patient`, keep waiting until all founders that have not exited are ready and hear each other.
         slots = {peer.slot: id_ for id_, peer in self.peers.items() if self._is_ready(id_)}
         ready = [slots[slot] for slot in range(self._ranks) if slot in slots]
         wanted = len(set(range(self._ranks)) - self.unfounded)
@@ -180,10 +184,12 @@ class Group:
     def _regroup(self) -> None:
         """Form the next generation once every worker of the last one waits or is lost."""
         previous = [member.id for member in self.announcement.members]
+        # A worker that hangs neither waits nor is lost. Once it is overdue, the others regroup without it.
         overdue = self._now - self._progress > self._rules.round_timeout + self._rules.silence
         if not overdue and not all(self._is_ready(id_) or self._is_lost(id_) for id_ in previous):
             return
 
+        # The candidates are the ready workers of the last generation, and of the last one that committed.
         committed = [member.id for member in self._committed]
         veterans = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
         side = self._largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived))
@@ -216,18 +222,24 @@ class Group:
         """Handle a generation whose workers all live but could not connect. Return True to decide again."""
         problem = next(filter(None, (self.peers[id_].status.problem for id_ in previous)), "")
         newcomers = sorted(set(previous).difference(committed))
-        if problem and newcomers:
+        if problem and newcomers:  # The others have connected before, so the newcomers are blamed.
             self.refused |= dict.fromkeys(newcomers, problem)
         elif problem:
             self._strike(problem)
         return bool(self.refused) or self.end is not None
 
     def _strike(self, problem: str) -> None:
+        """Count a failed generation, and end the run after too many in a row."""
         self._strikes += 1
         if self._strikes >= _MOST_STRIKES:
             self.end = EXIT_FAILURE, f"in {_MOST_STRIKES} attempts, {problem}"
 
     def _wait_for_workers(self, survivors: int, available: int) -> None:
+        """Say once that workers are lacking, and end the run if no more can come or the wait is over.
+
+        ``survivors`` counts the usable workers of the last committed generation, and ``available`` all that
+        could form the next one.
+        """
         rules = self._rules
         size = len(self._committed)
         lack = f"only {survivors} of {size} workers are left, and training needs half of them"
@@ -256,6 +268,7 @@ class Group:
         """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
         ready = [id_ for id_ in sorted(self.peers.keys() - ids) if self._is_ready(id_)]
         members = extend(ids, (id_ for id_ in ready if not self.peers[id_].spare), self._linked)
+        # A worker that is handing over still takes part, but its place counts as a vacancy.
         wanted = max(self._ranks, len(members)) + sum(self.peers[id_].status.handing_over for id_ in ids)
         return extend(members, ready, self._linked)[:wanted]
 
@@ -305,6 +318,7 @@ class Group:
         newest = max(ids, default=0)
         for worker in ids:
             status = self.peers[worker].status
+            # Ids count up, so the worker has not yet pinged those above the highest that it knows.
             not_yet_pinged = range(status.known + 1, newest + 1)
             unheard = among.intersection(chain(status.unheard, not_yet_pinged)) - {worker}
             for other in unheard:

@@ -99,6 +99,7 @@ class Pings:
         own_id = self._own.id if self._own else 0
         self._turns = deque(sorted(self._addresses, key=lambda id_: (id_ < own_id, id_)))
         self._pinged = {id_: self._pinged.get(id_, -inf) for id_ in self._turns}
+        # A new worker owes an answer from the start, and a known one only if it did before.
         self._owed = {
             id_: self._owed.get(id_, -inf) for id_ in self._turns if id_ in self._owed or id_ not in known
         }
@@ -113,7 +114,8 @@ class Pings:
         """
         is_alarmed = any(overdue[0] < since < overdue[1] for since in self._owed.values())
         in_turn = min(_MOST if is_alarmed else _IN_TURN, len(self._turns))
-        self._turns.rotate(-in_turn)
+        self._turns.rotate(-in_turn)  # The workers whose turn it is are now at the end.
+        # The awaited workers that owe no answer yet, with the time of their last ping.
         queued = {id_: self._pinged[id_] for id_ in awaited if id_ in self._pinged and id_ not in self._owed}
         self.ping(now, [*self._owed, *queued], [self._turns[-1 - place] for place in range(in_turn)])
 

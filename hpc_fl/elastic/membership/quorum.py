@@ -27,6 +27,7 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
         arrived: The workers in the order in which they reached the store, which decides between equal sides.
         linked: The links that work.
     """
+    # For each worker, the others to which its link does not work.
     cut = {
         worker: [other for other in arrived if other != worker and not linked(worker, other)]
         for worker in arrived
@@ -38,6 +39,7 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
     excluded = {worker: sum(map(bit.__getitem__, cut[worker])) for worker in arrived}
 
     def side_of(seed: int) -> int:
+        """Grow a side from ``seed`` by adding the best linked worker that hears all chosen so far."""
         all_bits = (1 << len(order)) - 1
         chosen = bit.get(seed, 0)
         candidates = all_bits & ~excluded[seed] & ~chosen
@@ -58,6 +60,7 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
             cuts_to_try.remove(excluded[worker])
             seeds.append(worker)
 
+    # Of equal sides, max takes that of the earliest seed. A worker without a cut link is on every side.
     side = max(map(side_of, seeds), key=int.bit_count, default=0)
     return {worker for worker in arrived if worker not in bit or side & bit[worker]}
 

@@ -55,6 +55,7 @@ class UlfmMembership(Membership):
         """Shrink the transport until no further rank dies meanwhile."""
         # The list has one entry if the last attempt has succeeded on this rank, and none otherwise.
         shrunk: list[tuple[Transport, list[int]]] = []
+        # agree is an AND over the living ranks, so the loop ends once the attempt has succeeded on all.
         while not self._transport.agree(len(shrunk)):
             shrunk.clear()
             with suppress(DeadRanksError):
@@ -75,5 +76,5 @@ class UlfmMembership(Membership):
 
     def finish(self, code: int = 0) -> None:
         self._agreed = True
-        if not self._transport.agree(1):
+        if not self._transport.agree(1):  # A rank that has failed votes 0, in form().
             raise DeadRanksError("a rank has failed before the end of the run", ())

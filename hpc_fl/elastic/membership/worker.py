@@ -77,13 +77,14 @@ class StoreMembership(Membership):
         saved: int = 0,
     ) -> None:
         self._line = line = Lifeline(ticket, {"version of hpc_fl": release(), **(facts or {})}, interface)
+        # A hash of the secret is equal on all workers of the run, and so serves as the run's id.
         super().__init__(ticket.prove("run id")[:16], line.rules)
         self.name = line.contact.name
         self.ticket = ticket
         self._timeout = timeout
         self.idle = False
         self._saved = saved
-        if ticket.slot is None:
+        if ticket.slot is None:  # It has joined by itself, so the coordinator has the say on its GPU.
             assign_device_rank(line.device_rank)
 
         self._responder = Responder(line.ping_socket)
@@ -96,7 +97,7 @@ class StoreMembership(Membership):
         """The newest announcement, and that of the last generation that this worker entered."""
         self._ended = threading.Event()
         self._closed = threading.Event()
-        self._ended.set()
+        self._ended.set()  # It is set whenever no generation is running, as now.
         self._mesh: Mesh | None = None
         self._transport: TorchTransport | None = None
         self._waiting_since: float | None = None
@@ -117,6 +118,7 @@ class StoreMembership(Membership):
         while True:
             self._free()
             entered = self._enter()
+            # Connecting runs in a thread, and is given up if the generation ends meanwhile.
             try:
                 self._mesh = mesh = unless_abandoned(partial(self._connect, entered), self._ended, Mesh.close)
             except AbandonedError:
@@ -162,6 +164,7 @@ class StoreMembership(Membership):
                 self._waiting_since = None
 
     def _require_run(self) -> None:
+        """Raise RunEndedError if this worker will get no further generation."""
         if self._line.end is not None:
             raise self._line.end
         if self._closed.is_set():
@@ -236,7 +239,8 @@ class StoreMembership(Membership):
 
     def committed(self, *, advanced: bool) -> None:
         is_first = self._committed != self._entered.generation
-        self._committed, self._rounds = self._entered.generation, self._rounds + advanced
+        self._committed = self._entered.generation
+        self._rounds += advanced
         if is_first:
             self._heartbeat.beat_now()
 
@@ -278,8 +282,10 @@ class StoreMembership(Membership):
             waiting = self._waiting_since is not None
             latest = self._announcement
             entered = self._entered
-            if self.idle:
-                self._committed, self._rounds = entered.generation, self._rounds + 1
+            if self.idle:  # Report a new round with each beat, so that the round timeout never expires.
+                self._committed = entered.generation
+                self._rounds += 1
+            # The newest generation in which this worker will take no further part.
             last_left = entered.generation if self._ended.is_set() else entered.generation - 1
             if waiting and self._line.contact not in latest.members:
                 last_left = latest.generation
@@ -296,6 +302,7 @@ class StoreMembership(Membership):
             )
 
     def _pause(self) -> float:
+        """Return the seconds until the next heartbeat, which are few just after this worker began to wait."""
         since = self._waiting_since
         eager_pause = max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
         is_eager = since is not None and time.monotonic() - since < 1
@@ -318,6 +325,7 @@ class StoreMembership(Membership):
                 self.leave()
 
     def _watch(self) -> None:
+        """Run the watchdog. Each pass pings, reads the coordinator's connection, and checks for silence."""
         rules = self.rules
         line = self._line
         pings = self._pings
@@ -330,6 +338,7 @@ class StoreMembership(Membership):
             roster = self._announcement.roster
             pause = BEAT if self.broken else rules.interval
             pings.follow(roster)
+            # A ping is overdue if it is older than one heartbeat, and younger than the allowed silence.
             pings.send(clock, self._awaited(), (clock - rules.silence, clock - rules.interval))
             self._responder.revive()
 
@@ -355,6 +364,7 @@ class StoreMembership(Membership):
             self._store_silence = clock - store_answered_at
             self._leave_if_ended(pings.unheard(clock - rules.silence))
 
+            # If the training thread does not return after the run's end, it hangs, so end the process.
             is_over = line.end is not None or self._store_silence > rules.round_timeout + rules.wait
             if not is_over or self.idle:
                 ended_at = clock
