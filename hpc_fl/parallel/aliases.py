@@ -22,6 +22,7 @@ def _mutated_arguments(node: fx.Node) -> list[Any]:
     schema = getattr(node.target, "_schema", None)
     if schema is None:
         name = _name(node)
+        # A trailing underscore marks an in-place method, except in operator.and_ and its like.
         in_place = name == "setitem" or (name.endswith("_") and not hasattr(operator, name))
         return list(node.args[:1]) if in_place or node.kwargs.get("inplace") else []
     pairs = zip(node.args, schema.arguments, strict=False)
@@ -36,7 +37,7 @@ def _may_return_its_argument(node: fx.Node) -> bool:
     """Return whether the result may share memory with the first argument, as a view does."""
     if node.target is operator.getitem:  # one of the results of, for example, chunk
         return True
-    if _name(node).endswith("dropout"):  # in evaluation mode
+    if _name(node).endswith("dropout"):  # dropout(x, p, train) returns x itself if train is false or p is 0.
         return node.args[2:3] == (False,) or node.args[1:2] == (0,)
     returns = getattr(getattr(node.target, "_schema", None), "returns", ())
     return any(result.alias_info is not None for result in returns)
@@ -47,6 +48,7 @@ def reached_by_gradients(operations: Sequence[fx.Node], trained: Collection[fx.N
     reached = set(trained)
     size = 0
     passing = [node for node in operations if _passes_gradients(node)]
+    # Repeat until nothing is added: an in-place write can make an earlier value differentiable.
     while size < len(reached):
         size = len(reached)
         for node in passing:
@@ -64,6 +66,7 @@ def _passes_gradients(node: fx.Node) -> bool:
     if isinstance(value, Tensor) and not (value.is_floating_point() or value.is_complex()):
         return False
     if name == "wrap_with_set_grad_enabled":
+        # The node is a whole block, such as no_grad(). Its first argument is the block's gradient mode.
         return bool(node.args[0])
     return name not in ("detach", "sym_size") and not name.endswith("_like") and not name.startswith("new_")
 

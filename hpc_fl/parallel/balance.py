@@ -44,6 +44,7 @@ def balance(
     speeds = speeds or [1.0] * stages
     times = _prefix_sums(seconds)
     limits = limits or [inf] * stages
+    # Without ``memory``, the times stand in for it: any numbers fit infinite limits.
     memory_sums = [_prefix_sums(row) for row in memory or [seconds] * stages]
 
     def greedy_ends(slowest: float) -> list[int]:
@@ -73,6 +74,8 @@ def balance(
     for stage in range(stages - 1, 0, -1):
         end = ends[0]
         sums = memory_sums[stage]
+        # The stage must start at ``earliest`` or later to stay within its time and memory, and at ``last``
+        # or earlier so that the stages before it can hold the other layers.
         earliest = max(
             bisect_left(times, times[end] - slowest * speeds[stage]),
             bisect_left(sums, sums[end] - limits[stage]),
@@ -80,6 +83,7 @@ def balance(
         even = times[end] * sum(speeds[:stage]) / sum(speeds[: stage + 1])
         last = min(max_ends[stage], end)
         places = range(min(earliest, last), last + 1)
+        # Prefer a start that leaves this stage a layer, and one for each stage before it.
         ends.insert(0, min(places, key=lambda at: (not stage <= at < end, abs(times[at] - even))))
     return tuple(ends)
 
@@ -92,6 +96,7 @@ def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -
     while layers >= len(limits):
         ends = [0]
         for stage, (sums, limit) in enumerate(zip(memory_sums, relaxed, strict=True), 1):
+            # Take as many layers as fit, but leave one for each later stage.
             ends.append(min(bisect_right(sums, sums[ends[-1]] + limit) - 1, layers - len(limits) + stage))
         if ends[-1] == layers and len(set(ends)) == len(ends):
             break

@@ -46,6 +46,7 @@ class DeferredBatchNormStatistics:
             mean = torch.stack([m.double() * (count / total) for count, m, _ in moments]).sum(0)
             # The batch's variance is the variance within the micro-batches plus that of their means.
             squares = [(v.double() + (m - mean).square()) * (count / total) for count, m, v in moments]
+            # The running variance is unbiased, hence the factor n / (n - 1).
             variance = torch.stack(squares).sum(0) * (total / max(1, total - 1))
             running_mean.lerp_(mean.to(running_mean), momentum)
             running_variance.lerp_(variance.to(running_variance), momentum)
@@ -71,6 +72,7 @@ def batch_norm(
         x, weight, bias, None, None, True, momentum, eps
     )
     if context.statistics is not None:
+        # inverse_std is 1 / sqrt(variance + eps).
         moments = x.numel() // x.shape[1], batch_mean.detach(), inverse_std.detach().pow(-2) - eps
         context.statistics.record(number, (mean, variance, momentum), moments)
     return result
@@ -80,4 +82,5 @@ def add_(context: Any, number: int, x: Tensor, other: Any, **options: Any) -> Te
     """Replace ``aten.add_``, so that BatchNorm's ``num_batches_tracked`` advances once per batch."""
     if context.statistics is not None and not context.statistics.may_increment(number, x):
         context.skipped.add(number)
+    # A recomputation has no statistics. It inherits ``skipped``, and so skips what its first pass did.
     return x if number in context.skipped else x.add_(other, **options)

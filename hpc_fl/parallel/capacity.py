@@ -127,6 +127,7 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
             (address_space, demand) for device, demand in demands.items() if device.type == "cpu"
         ]
 
+    # Group the demands of all ranks by their pool's key. JSON has turned the named tuples into lists.
     users: dict[str, list[tuple[int, Pool, Demand]]] = {}
     for rank, rank_demands in enumerate(allgather_json(world, local_demands)):
         for pool, demand in rank_demands:
@@ -135,6 +136,7 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
     for sharing in users.values():
         ranks, pools, wanted = zip(*sharing, strict=True)
         needed = sum(demand.least for demand in wanted)
+        # A demand includes what is allocated already, so those bytes count as available too.
         available = max(pool.free for pool in pools) + sum(demand.allocated for demand in wanted)
         expected = sum(demand.expected for demand in wanted)
 
@@ -169,6 +171,7 @@ def read_counters(path: Path, skipped_words: int = 0) -> dict[str, int]:
 def _control_groups(swap: int) -> Iterator[Pool]:
     """Yield the limits of this process's control group and of its ancestors, for cgroup v1 and v2."""
     for line in _read(_PROC / "self/cgroup").splitlines():
+        # A line is "id:controllers:path". Under cgroup v2 it names no controllers.
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
@@ -181,6 +184,7 @@ def _control_groups(swap: int) -> Iterator[Pool]:
                 memory = _headroom(folder, "max", "current")
                 free = memory + min(swap, _headroom(folder, "swap.max", "swap.current"))
             if free < inf:
+                # The usage includes caches that the kernel can reclaim, so these count as free.
                 stat = read_counters(folder / "memory.stat")
                 prefix = "total_" if controllers else ""
                 free += sum(
@@ -190,6 +194,7 @@ def _control_groups(swap: int) -> Iterator[Pool]:
 
 
 def _headroom(folder: Path, limit: str, usage: str) -> float:
+    """Return the difference of a control group's files ``limit`` and ``usage``; infinity without a limit."""
     allowed, used = (_read(folder / f"memory.{name}") for name in (limit, usage))
     return int(allowed) - int(used or 0) if allowed.isdigit() else inf
 

@@ -210,6 +210,7 @@ def capture(
         except Exception as error:  # tracing raises many types; the user sees the message
             reasons.append(str(error).strip().partition("\n")[0])
             continue
+        # Name the batched inputs where the options determine them. Otherwise they are inferred later.
         if isinstance(batch_dim, Sequence):
             samples = [
                 node.name for node, dim in zip(traced.inputs, given_dims, strict=True) if dim is not None
@@ -257,6 +258,7 @@ def _placeholders(module: nn.Module, device: torch.device | None) -> Iterator[No
     """
     originals: Mapping[str, Tensor] = deferred_tensors(module) if device is None else named_tensors(module)
     weights = named_weights(module)
+    # A weight becomes one zero, expanded to its shape. The other buffers get their full size.
     zeros = {
         name: torch.zeros(
             () if name in weights else tensor.shape, dtype=tensor.dtype, device=device or tensor.device
@@ -278,6 +280,11 @@ def _trace_with_export(
     any_length: bool = False,
     any_image: bool = False,
 ) -> Capture:
+    """Trace with torch.export, with a symbolic size in each input's batch dimension, given by ``dims``.
+
+    With ``any_length``, the other sizes of inputs with fewer than 4 dimensions are symbolic too. With
+    ``any_image``, those of all inputs are. A size of 1 always stays constant.
+    """
     positional, keywords = split_keywords(example)
     shapes: Any = ShapesCollection()  # type: ignore[no-untyped-call]
     for x, batch_dim in zip(pytree.tree_leaves(example), dims, strict=True):
@@ -308,6 +315,7 @@ def _trace_with_export(
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("the module mutates buffers in a way that cannot be split into stages")
 
+    # Sort the graph's inputs into the call's arguments, and the module's tensors and constants.
     nodes = list(program.graph.nodes)
     names = _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
@@ -329,6 +337,7 @@ def _trace_with_export(
             "has a single sample, or the arguments have their samples in other dimensions than batch_dim"
         )
 
+    # Adapt the graph in place, so that it can be cut and run on other devices.
     module_tensors = named_tensors(module)
     keep_values_before_assignments(
         program.graph, [node for node, name in tensors.items() if isinstance(name, str) and name in assigned]
@@ -341,6 +350,7 @@ def _trace_with_export(
 
     nodes = list(program.graph.nodes)
     operations = tuple(node for node in nodes if node.op not in ("placeholder", "output"))
+    # The last node is the output node, whose argument lists the returned values.
     returned: Any = nodes[-1].args[0]
     assert program.call_spec.out_spec is not None
     outputs = pytree.tree_unflatten(list(returned), program.call_spec.out_spec)

@@ -121,7 +121,7 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
     The model must not be cut where the second count is positive, as it is before ``ReLU(inplace=True)``.
     """
     number = {node: place for place, node in enumerate(capture.operations)}
-    crossing, barred = ([0] * (len(number) + 1) for _ in range(2))
+    crossing, barred = ([0] * (len(number) + 1) for _ in range(2))  # Position i is before operation i.
     last_change = {value: place for node, place in number.items() for value in mutated_values(node)}
 
     # A value adds 1 where its range begins and -1 where it ends, so the prefix sums are the counts.
@@ -130,7 +130,8 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
         for counts, last in ((crossing, max(uses, default=place)), (barred, last_change.get(node, place))):
             counts[place + 1] += 1
             counts[last + 1] -= 1
-    for buffer in last_change.keys() & capture.tensors.keys():  # Stages run at the same time.
+    # Stages run at the same time, so a buffer's first use and its last change must be in one stage.
+    for buffer in last_change.keys() & capture.tensors.keys():
         barred[min(number[user] for user in buffer.users if user in number) + 1] += 1
         barred[last_change[buffer] + 1] -= 1
     return list(accumulate(crossing)), list(accumulate(barred))
@@ -156,6 +157,7 @@ def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
     ends = [0]
     paths = [capture.path(node) + "." for node in capture.operations]
     for name in cuts:
+        # The first operation of the submodule. An unknown name gives 0, which is rejected below.
         place = next((at for at, path in enumerate(paths) if path.startswith(f"{uncompiled_name(name)}.")), 0)
         if place <= ends[-1]:
             known = dict.fromkeys(path.partition(".")[0] for path in paths)
@@ -178,6 +180,7 @@ def compile_stages(
     parts = []
     begin = 0
     for first, last in pairwise([0, *ends]):
+        # The stage has the layers first:last, which are the operations begin:end.
         end = layers[last - 1].end if last else 0
         names = dict.fromkeys(layers[at].name or "(top)" for at in (first, last - 1) if last > first)
         parts.append(_compile_part(capture, " to ".join(names), (begin, end), returned, rewrites))
@@ -188,6 +191,8 @@ def compile_stages(
 def _compile_part(
     capture: Capture, name: str, bounds: tuple[int, int], returned: set[fx.Node], rewrites: Rewrites
 ) -> StageGraph:
+    """Copy the operations ``bounds[0]:bounds[1]`` into a graph of their own, with their replacements."""
+    # The dictionaries serve as ordered sets. ``used`` has the values that come from outside the stage.
     nodes = dict.fromkeys(capture.operations[slice(*bounds)])
     used = dict.fromkeys(
         operand for node in nodes for operand in node.all_input_nodes if operand not in nodes

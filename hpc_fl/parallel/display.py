@@ -84,6 +84,7 @@ def layers(plan: Plan) -> Iterator[str]:
 def lines(step: Sequence[TimelineEntry]) -> Iterator[str]:
     """Yield one timeline row per device: 0 1 2 ... mark forward passes, a b c ... backward passes."""
     duration = max((entry.end for entry in step), default=0.0) or 1.0
+    # Each kind continues with the other's characters when there are more micro-batches than its own.
     symbols = {TaskKind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
     for device in sorted({entry.device for entry in step}):
         cells = ["."] * _WIDTH

@@ -95,6 +95,7 @@ def _outputs_agree(
             outputs = [part[name] for part in parts]
             if name not in trained and all(output.shape == expected.shape for output in outputs):
                 continue  # A statistic for the log may depend on the batch.
+            # If the error exceeds rounding, a second pass over the joint batch shows how much is noise.
             excess = _error(expected, outputs) - tolerance
             if excess > 0 and excess > _NOISE_MARGIN * _distance(expected, run(both)[name]):
                 return False
@@ -116,6 +117,7 @@ def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Argu
         if not torch.equal(originals[place].narrow(dim, 0, leaves[place].shape[dim]), leaves[place]):
             return first, second
 
+    # The two have equal samples, so change one batched input of the second.
     if real := [place for place in dims if _is_real(leaves[place])]:
         # The mean with uniform noise keeps positive values positive, and probabilities in their range.
         noise = torch.rand(
@@ -163,6 +165,7 @@ class _FixedStatistics(TorchFunctionMode):
             return func(*args, **(kwargs or {}))
 
         x = args[0]
+        # The n-th BatchNorm call of every pass uses the statistics of the first pass's n-th call.
         self._calls += 1
         if self._calls > len(self._statistics):
             # One scale for all channels, because a channel with little variance would amplify rounding.
@@ -174,6 +177,7 @@ class _FixedStatistics(TorchFunctionMode):
 
 def _error(whole: Tensor, parts: Sequence[Tensor]) -> float:
     """Return how far an output is from what its micro-batches give, relative to its values."""
+    # The batch dimension is the one in which the parts' sizes differ from that of the whole.
     dims = [dim for dim, size in enumerate(whole.shape) if any(part.shape[dim] != size for part in parts)]
     if len(dims) > 1:  # such as the similarities of all pairs of samples
         return torch.inf
@@ -200,6 +204,7 @@ def _distance(expected: Tensor, found: Tensor) -> float:
 
 
 def _tolerance(capture: Capture, module: nn.Module) -> float:
+    """Return the relative error that rounding explains, from the coarsest dtype of 16 bits or more in use."""
     graphs = (child.graph for child in capture.root.modules() if isinstance(child, fx.GraphModule))
     values: list[Any] = [node.meta.get("val") for graph in graphs for node in graph.nodes]
     values += module.parameters()

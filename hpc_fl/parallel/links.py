@@ -140,11 +140,13 @@ class RankLinks(Links):
             return super().take(key)
         tag = self._tag(key)
         device = self._devices[key.to]
+        # "no" says that a message must not be shorter than its buffer.
         return receive_value(
             lambda buffer: self._transport.recv(buffer, source, tag, "no"), device, on_gpu=self._nccl
         )
 
     def _tag(self, key: MessageKey) -> int:
+        # A gradient runs against its stream's direction, and takes the stream's second tag.
         ends = (key.to, key.source) if key.back else (key.source, key.to)
         return self._tags[key.value, *ends] + key.back
 

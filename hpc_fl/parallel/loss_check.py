@@ -51,6 +51,8 @@ def adds_up(
     target_dims: Sequence[int],
 ) -> bool:
     """Return whether the parts have the value and the gradient of their joint ``loss``, within rounding."""
+    # A column has one leaf of the outputs from every part. For each differentiable leaf, make the joined
+    # tensor an input of the joint loss, and join the gradients that the parts got.
     columns = list(zip(*(pytree.tree_leaves(part.outputs) for part in parts), strict=True))
     leaves, spec = pytree.tree_flatten(joined([part.outputs for part in parts], output_dims))
     inputs: dict[int, Tensor] = {}  # A module may return one tensor twice.
@@ -70,6 +72,7 @@ def adds_up(
                 return False  # Only the module could compute this value, such as its own loss, for the batch.
         leaves[place] = inputs[id(first)]
 
+    # Compare the values.
     whole = loss(pytree.tree_unflatten(leaves, spec), joined([part.targets for part in parts], target_dims))
     if not whole.isfinite():
         return True  # The unsplit model has no result either.
@@ -85,6 +88,7 @@ def adds_up(
             whole * scale, [*inputs.values()], retain_graph=True, materialize_grads=True
         )
 
+    # Compare the gradients.
     expected = gradients(1.0)
     error += _distance(part_grads, expected)
     # Gradients overflow under a large loss scale, for example.

@@ -133,6 +133,7 @@ class LossTrace(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
+        # Reading a property, such as x.shape, arrives as a call of its descriptor's __get__.
         name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
         if name in _METADATA:
             return func(*args, **kwargs or {})
@@ -142,7 +143,8 @@ class LossTrace(TorchFunctionMode):
         return result
 
     def _record(self, name: str, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
-        # As in `loss /= steps`. No other tensor may be changed.
+        """Append the call to ``operations`` and return its result, a placeholder if an operand is one."""
+        # Only a scalar placeholder may be changed in place, as in `loss /= steps`.
         in_place = name in _IN_PLACE and not args[0].dim() and self._ref(args[0]) in self.placeholders
         if in_place:
             name = name.removesuffix("_")
@@ -152,6 +154,7 @@ class LossTrace(TorchFunctionMode):
             require(func is getattr(functional, name))
             args, kwargs = (), loss_arguments(name, args, kwargs)
 
+        # In x.type_as(y) or x.view_as(y), the result does not depend on the values of y.
         operands = [args[0]] if name in CASTS or name in RESHAPES else _tensors((args, kwargs))
         require(name != "__getitem__" or len(operands) == 1)
         arguments, keywords = pytree.tree_map_only(Tensor, self._ref, (args, kwargs))
@@ -182,6 +185,7 @@ def _placeholder_result(
     require(name not in ("pad", "tensor"))
     first = operands[0]
     if name in LOSSES:
+        # A loss over classes removes dimension 1, which holds the classes.
         unreduced_shape = (first.select(1, 0) if name in CLASS_LOSSES else first).shape
         return placeholder(first, unreduced_shape if kwargs["reduction"] == "none" else ())
 

@@ -8,7 +8,7 @@ gradients, scaled by a and b::
     r alone  |####|                 m alone  |##########|       in a mean:  a = c / (c + d), b = d / (c + d)
              |##########|####|                                  in a sum:   a = b = 1
 
-The probe has only the first micro-batch's outputs, so :mod:`.loss_check` then judges its weights on all.
+The probe has only the first micro-batch's outputs, so :mod:`.loss_check` then checks its weights on all.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,6 +49,7 @@ class _LossProbe:
         """Return the gradient of the loss with respect to the outputs of ``samples``, one row per sample."""
         indices = [sample % self._samples for sample in samples]
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]
+        # The outputs with respect to which the loss is differentiated, each with its batch dimension.
         inputs = []
         for number, dim in enumerate(self._dims):
             if dim is not None:
@@ -107,6 +108,7 @@ class BatchLoss:
             with EAGER:  # A compiled loss would be compiled again for each extra call.
                 self._weigh(outputs, size)
 
+        # A standard loss is scaled term by term while it runs.
         if self._terms:
             shares = TermShares(self._terms, size / sum(self._sizes))
             with shares:
@@ -115,6 +117,7 @@ class BatchLoss:
             self._exact &= shares.as_traced and self._shapes(outputs, size) == self._sample_shapes
             return loss
 
+        # Any other loss is scaled as a whole. Its outputs are kept for a check, a bounded number at a time.
         output_bytes = sum(leaf.nbytes for leaf in leaves if isinstance(leaf, Tensor))
         if len(self._unchecked) >= compared_together(output_bytes):
             self.check()
@@ -132,6 +135,7 @@ class BatchLoss:
         self._unchecked = {}
         if self._exact and len(parts) > 1:
             is_sum = set(self._weights) == {1.0}
+            # A mean over some of the micro-batches counts with the sum of their weights.
             share = 1.0 if is_sum else sum(self._weights[number] for number in parts)
             try:
                 with EAGER:
@@ -181,6 +185,7 @@ class BatchLoss:
             return LossTrace(self._loss, like, targets)
 
         proof = StandardLoss(trace(self._all_targets, total), [*dims, *self._target_dims], total)
+        # One micro-batch of each size suffices.
         for size, targets in dict(zip(self._sizes, self._targets, strict=True)).items():
             proof.require_equal(trace(targets, size), size)
         return proof.terms
@@ -193,6 +198,7 @@ class BatchLoss:
                 if weights := self._probe_weights(
                     _LossProbe(self._loss, outputs, samples, self._output_dims, scale)
                 ):
+                    # The sizes are exact, so prefer them if the probed weights differ only by rounding.
                     is_even = all(
                         abs(weight - share) <= _ROUNDING * share
                         for weight, share in zip(weights, by_size, strict=True)
@@ -202,6 +208,7 @@ class BatchLoss:
 
     def _probe_weights(self, outputs: _LossProbe) -> list[float] | None:
         """Return the weights, or None if no sample has a gradient or the loss is not a sum or a mean."""
+        # Find a micro-batch with a usable gradient. Its targets, size and norms are used after the loop.
         for targets, size in zip(self._targets, self._sizes, strict=True):
             norms = outputs.output_gradients(range(size), targets).norm(dim=1)
             if norms.isfinite().all() and norms.any():
@@ -224,7 +231,9 @@ class BatchLoss:
             b = _factor(joint[2:], outputs.output_gradients(range(size), targets))
             if not a or b is None:
                 return None
-            counts.append(b / a if b else round(1 / a - 1, 5))  # no gradient, but perhaps a loss
+            # In a mean, the micro-batch's weight relative to r is d / c = b / a. A micro-batch without a
+            # gradient has b = 0 but may still count in the mean, so then d / c = 1 / a - 1 is used.
+            counts.append(b / a if b else round(1 / a - 1, 5))
             if b:
                 sums |= {round(a + b)}
 

@@ -81,12 +81,14 @@ class Footprint:
             backward: The peak bytes of activations and gradients in a training step.
             evaluation: The peak bytes of activations in an evaluation.
         """
+        # The bytes of one float32 copy of the trainable parameters.
         copy = sum(size.master for size in tensors)
         largest = max((size.master for size in tensors), default=0)
         gradients = sum(size.gradient for size in tensors)
         temporaries = self.step * copy + self.scratch * largest
         stepping = max(gradients, temporaries) if self.gathers else gradients + temporaries
         training = self.training * copy + max(backward, stepping)
+        # Training, the time between rounds and evaluation do not overlap, so the largest is the peak.
         return round(
             self._weights(tensors) + max(training, self.between * copy, self.least * copy + evaluation)
         )
@@ -98,6 +100,7 @@ class Footprint:
         )
 
     def _weights(self, tensors: Sequence[TensorSize]) -> float:
+        """Return the bytes of the tensors, and of the master weights of those that are not float32."""
         return sum(
             size.nbytes + size.master * (self.master_weights and size.master != size.nbytes)
             for size in tensors

@@ -38,6 +38,7 @@ def receive_value(receive: Callable[[Buffer], None], device: torch.device, *, on
     """Return the value of a message whose buffers ``receive`` fills; a tensor is put on ``device``."""
     header = np.empty(_HEADER_LENGTH, np.int64)
     receive(header)
+    # ``number`` is a tensor's index in DTYPES, or the value of an integer.
     kind, number, dimensions = header[:3].tolist()
     if kind != _TENSOR:
         return None if kind == _NONE else number

@@ -44,7 +44,9 @@ _MEMORY_SHARE: Final = 0.5
 
 def idle_share(samples: int, microbatches: int, stages: int, devices: int) -> float:
     """Return the share of a step in which equally fast stages wait, under the schedule ``1f1b``."""
-    largest = -(-samples // microbatches)
+    # Time is counted in samples: a device works on all of them, and waits for D - 1 micro-batches, divided
+    # by its number of stages.
+    largest = -(-samples // microbatches)  # rounded up
     waiting = (devices - 1) * largest * devices / stages
     return waiting / (samples + waiting)
 
@@ -64,6 +66,7 @@ def with_default_microbatches(
     most = max(_FEWEST, samples // (_BATCHNORM_SAMPLES if _batch_norms(module) else 1))
     idle = partial(idle_share, samples, stages=options.stages, devices=len(options.devices))
     number = next((count for count in range(_FEWEST, most) if idle(count) <= _MOST_IDLE), most)
+    # With more micro-batches than half the samples, some have a single sample, which not every module takes.
     if number > max(_FEWEST, samples // 2) and not _takes_one_sample(module, example, dims, samples):
         number = max(_FEWEST, samples // 2)
     return replace(options, microbatches=number)
@@ -90,6 +93,7 @@ def with_room_for_batchnorm(
     dims = plan.capture.input_dims
     usual = plan.options.microbatches
     samples = _samples(example, dims)
+    # divide() returns the sizes and the micro-batches, of which the first is tried.
     needed = _samples_for_batchnorm(module, plan.capture.divide(example, usual)[1][0], dims)
     wanted = usual if needed == 1 else min(usual, max(1, samples // needed))
     number = next((count for count in range(wanted, usual) if _fits(_resized(plan, samples, count))), usual)
@@ -185,6 +189,7 @@ def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int,
     needed = -(-3 * (devices - 1) * devices // stages)  # Three times the wait is 75% of the step.
     has_norms = bool(_batch_norms(module))
     count = min(microbatches, samples)
+    # With BatchNorm, suggest the present size of a micro-batch, limited to between 8 and 32 samples.
     microbatch_size = max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // count)) if has_norms else 1
     least = needed * microbatch_size
 

@@ -46,11 +46,13 @@ class PassContext:
 
     def seed_of(self, number: int) -> int:
         """Return the seed of operation ``number`` in this pass."""
+        # The shift makes the unsigned 64-bit key fit a signed integer.
         return key(self.seed, number) >> 1
 
     def dropout_mask(self, number: int, like: Tensor, p: float) -> Tensor:
         """Return the scaled dropout mask of operation ``number``: each element is 0 or 1 / (1 - p)."""
         generator = torch.Generator(like.device).manual_seed(self.seed_of(number))
+        # With p = 1 the mask is all zeros, and must not be divided by 0.
         return torch.empty_like(like).bernoulli_(1 - p, generator=generator).div_(1 - p or 1)
 
 
@@ -75,6 +77,7 @@ def attention(
     if not dropout:
         return functional.scaled_dot_product_attention(query, key_, value, mask, 0.0, is_causal, **options)
 
+    # The tensors are (..., heads, length, features). In grouped-query attention, heads share keys and values.
     if options.get("enable_gqa"):
         groups = query.shape[-3] // key_.shape[-3]
         key_, value = (t.repeat_interleave(groups, -3) for t in (key_, value))
@@ -113,7 +116,8 @@ class _Linear(torch.autograd.Function):
                 add_gradient(bias, rows.sum(0))
 
         ctx.context.deferred.append(add_weight_gradients)
-        return None, grad @ weight.to(grad.dtype) if ctx.needs_input_grad[1] else None, None, None
+        input_grad = grad @ weight.to(grad.dtype) if ctx.needs_input_grad[1] else None
+        return None, input_grad, None, None
 
 
 class _Convolution(torch.autograd.Function):
@@ -184,6 +188,7 @@ def _convolution(
     groups: int = 1,
 ) -> Tensor:
     dims = weight.dim() - 2
+    # A single number applies to every spatial dimension.
     stride, padding, dilation = (
         list(setting) * (dims if len(setting) == 1 else 1) for setting in (stride, padding, dilation)
     )

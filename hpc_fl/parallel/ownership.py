@@ -41,6 +41,7 @@ class TensorOwnership:
         self._party = party
         self._tag = tag
 
+        # The ranks that use each tensor, in the order of their stages, so that the first is its owner.
         users = {
             name: list(dict.fromkeys(rank for rank, names in stages if name in names))
             for name in named_tensors(module)

@@ -82,6 +82,7 @@ class Pipeline:
         self._checkpointing = checkpointing
         self._checksum = checksum
 
+        # For each value, the stage that computes it and the stages that use it. The loss is the last stage.
         self._producer = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
         takes = [*(stage.part.takes for stage in stages), returned]
         self._consumers = {
@@ -155,6 +156,7 @@ class Pipeline:
 
         self._collect_gradients()
         self.measured = step.measured
+        # Only the rank of the last stage has losses.
         losses = [step.losses[number] for number in range(len(batches)) if number in step.losses]
         total = torch.stack(losses).sum() if losses else torch.zeros((), dtype=torch.float32)
         return self._broadcast_scalar(total, self._last_rank)
@@ -238,7 +240,7 @@ class Pipeline:
 
     def _receive_value(self, name: str, stage: int, microbatch: int, step: _Step) -> Any:
         producer = self._producer.get(name)
-        if producer is None:
+        if producer is None:  # The value is an argument of the module.
             return step.batches[microbatch][name]
         return self._links.take(MessageKey(name, producer, stage, microbatch))
 

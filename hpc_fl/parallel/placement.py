@@ -25,6 +25,7 @@ def place_tensors(
         values: The name and the value, possibly deferred, of each parameter and buffer.
         sharded: The names of the parameters to split by rows over the devices of their stage.
     """
+    # The stages are reversed so that a tensor's first stage is written last, and wins.
     stage_of = {name: stage for stage in reversed(pipeline.here) for name in stage.part.named}
     exclusive = pipeline.ownership.exclusive
     replaced: dict[str, Tensor] = {}
@@ -40,4 +41,5 @@ def place_tensors(
             tensor.data = materialize(value).to(stage.device)
     replace_tensors(module, replaced)
     for stage in pipeline.here:
+        # A stage that lists a device twice cannot store a shard of its weights on each.
         stage.placed = len(set(stage.devices)) == len(stage.devices)

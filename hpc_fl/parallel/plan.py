@@ -170,6 +170,7 @@ class Plan:
             evaluation: The bytes of activations in each stage during an evaluation.
         """
         peaks = {key: self._peak(places, evaluation) for key, places in self._places().items()}
+        # A key is (rank, device). Planning runs on each rank's first device, and may set its peak.
         first = self.groups[0][0]
         planning = self._planning()
         return {key: max(peak, planning if key[1] == first else 0) for key, peak in peaks.items()}
@@ -177,6 +178,7 @@ class Plan:
     def _planning(self) -> int:
         """Return the peak bytes of a rank's first device, which runs every layer while the plan is made."""
         traced_here = self.capture.device == self.groups[0][0]
+        # The checks of the trace load the largest tensor whole. Measuring loads one layer at a time.
         peak = max(size.nbytes + size.gradient for size in self.sizes.values()) * traced_here
         place = _Place(0, 0, len(self.groups[0]))
         for cost in self.costs:
@@ -202,6 +204,7 @@ class Plan:
         require_fit(with_host_demand(demands, self.options.footprint.on_host * trained), weights, world)
 
     def _places(self) -> dict[tuple[int, torch.device], list[_Place]]:
+        """Return the parts of stages that each device holds, by rank in the party and device."""
         places: dict[tuple[int, torch.device], list[_Place]] = {}
         for stage in range(self.options.stages):
             rank, group = divmod(stage % len(self.options.devices), len(self.groups))
@@ -221,6 +224,8 @@ class Plan:
         return stored, tied
 
     def _peak(self, places: Sequence[_Place], evaluation: Sequence[float] = ()) -> int:
+        """Return the peak bytes of a device that holds ``places``; see also :meth:`device_memory`."""
+        # ``backward`` adds up what a training step needs besides the stored weights.
         stored, tied = self._tensors(places)
         gradients = [size.gradient for size in (*stored, *tied)]
         backward = sum(gradients) + sum(size.nbytes for size in tied)
@@ -228,11 +233,14 @@ class Plan:
         # A new gradient exists briefly next to the accumulated one.
         accumulating = max(gradients, default=0) * (self.options.microbatches > 1)
         backward += accumulating + max(map(self._reused, places))
+
+        # Every stage keeps activations. The temporaries are on a stage's first device, and count once.
         for place in places:
             costs = [_on_shard(cost, place) for cost in self.stages[place.stage]]
             backward += sum(activation_bytes(self.options, place.stage, costs)) - self._handover(place, costs)
         backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
 
+        # A stage's first device holds an evaluation's whole activations, and each other device its share.
         evaluating = (
             evaluation[stage] / (shards if shard else 1) for stage, shard, shards in places if evaluation
         )
@@ -242,7 +250,7 @@ class Plan:
         """Return the bytes in which autograd adds up the gradients of a weight that several layers use."""
         uses = Counter(name for cost in self.stages[place.stage] for name in cost.tensors)
         sizes = (self.sizes[name] for name, count in uses.items() if count > 1)
-        # Only plain tensors are added in place.
+        # Autograd adds only plain tensors in place, so a sharded weight needs two such buffers.
         return max(
             (
                 (2 if size.sharded else 1) * size.on_shard(place.shard, place.shards).gradient
@@ -261,6 +269,7 @@ class Plan:
         if not frees or _in_flight(options, place.stage) < options.microbatches:
             return 0
 
+        # Follow the backward pass from the last layer to the first.
         seen = set[str]()
         gradients = []
         for cost in reversed(costs):
@@ -268,6 +277,8 @@ class Plan:
             gradients.append(sum(size.gradient for size in sizes))
             seen |= cost.tensors
         freed = accumulate((cost.kept for cost in reversed(costs)), initial=0)
+        # At each layer, the gradients still to come and the activations freed so far take no memory. The
+        # peak is where their sum is least.
         pairs = zip(freed, accumulate(gradients), strict=False)
         return min((sum(gradients) - created + gone for gone, created in pairs), default=0)
 

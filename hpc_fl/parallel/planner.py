@@ -66,6 +66,7 @@ def make_plan(
             given.
         ConfigError: If the options contradict each other.
     """
+    # The schedule is made here only to reject invalid options before the slow work.
     make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
     if options.balance not in BALANCES:
         raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
@@ -98,10 +99,12 @@ def make_plan(
         available[stage % places] / len(range(stage % places, options.stages, places))
         for stage in range(options.stages)
     ]
+    # With explicit cuts, each stage is exactly one layer. Otherwise these ends are replaced below.
     plan = Plan(
         options, traced, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
     )
     if not options.cuts:
+        # The speed of each stage's device, relative to the first device.
         speeds = [
             _total_seconds(costs[0]) / _total_seconds(costs[stage % len(costs)])
             for stage in range(options.stages)
@@ -142,6 +145,7 @@ def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
         if excess <= 0:
             return plan
         tried.append((excess, plan))
+        # The bytes that the search counted for each stage's layers. It missed the rest of the peak.
         counted = [sum(memory[stage][(0, *ends)[stage] : ends[stage]]) for stage in stages]
         limits = [plan.room[stage] - peaks[stage] + counted[stage] for stage in stages]
     return min(tried, key=lambda attempt: attempt[0])[1]
@@ -152,6 +156,7 @@ def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> lis
     devices = [device for group in workers.groups for device in group]
     shares = zip(devices, fair_shares(devices, world), strict=True)
     free = {device: share + allocated_on(module, device) / devices.count(device) for device, share in shares}
+    # Shards are equally large, so the device with the least memory limits its group.
     return [len(group) * min(free[device] for device in group) for group in workers.groups]
 
 
@@ -159,6 +164,7 @@ def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footpr
     """Return each layer's peak bytes for the tensors that no earlier layer uses."""
     seen = set[str]()
     stored = []
+    # The scratch space depends on a device's largest tensor, so it does not add up over layers.
     additive = replace(footprint, scratch=0)
     for cost in costs:
         stored.append(additive.peak([sizes[name] for name in cost.tensors - seen], 0))
@@ -177,6 +183,7 @@ def _costs_by_device(
     measured: dict[int, list[Cost]] = {}
 
     def measure(number: int) -> None:
+        # Only the first device of each kind measures.
         if kinds.index(kinds[number]) == number:
             devices = workers.groups[number][: None if workers.sharded else 1]
             measured[number] = measure_layers(traced, layers, module, example, *devices)

@@ -87,6 +87,7 @@ def measure_layers(
     tensors = named_tensors(module)
     weights = named_weights(module)  # with large buffers, which is how quantised weights are stored
     by_rows = shardable(capture, module, len(devices)) if len(devices) > 1 else frozenset()
+    # Compile each layer as a stage of its own.
     parts = compile_stages(
         capture,
         layers,
@@ -98,11 +99,12 @@ def measure_layers(
     values = dict(capture.named(example))
     seen = set[str]()
     similar: dict[Hashable, list[Cost]] = {}
-    costs: list[tuple[Cost, list[Cost]]] = []
+    costs: list[tuple[Cost, list[Cost]]] = []  # each layer's cost, and those of all layers of its structure
     for number, (layer, part) in enumerate(zip(layers, parts, strict=True)):
         inputs = [values[name] for name in part.takes]
         forward, backward, kept, outputs = _measure(part, tensors, inputs, needed, devices, by_rows)
         values.update(zip(part.gives, outputs, strict=True))
+        # Free the values that no later layer uses.
         values = {name: value for name, value in values.items() if last_use.get(name, -1) > number}
 
         first_used = [tensors[name] for name in part.named - seen]
@@ -158,6 +160,7 @@ def _measure(
     for name in part.named:
         is_buffer = not isinstance(tensors[name], nn.Parameter)
         value = materialize(tensors[name])
+        # A buffer is copied, because the passes may change it.
         value = split_rows(value, devices) if name in by_rows else value.to(devices[0], copy=is_buffer)
         loaded[name] = value.requires_grad_(tensors[name].requires_grad)
     stage = Stage(part, loaded.__getitem__, devices, part.named)
@@ -175,6 +178,7 @@ def _measure(
         return tensor.detach()  # an output that referred to its own graph would never be freed
 
     stage.begin(needed)
+    # The first pass finds what autograd saves, and the later passes are timed.
     with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         outputs = stage.forward(0, inputs, 0)
     forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_REPEATS)), strict=True)

@@ -82,6 +82,7 @@ class PythonState:
     @contextmanager
     def counting_new_generators(self) -> Iterator[None]:
         """Let :meth:`generators` show that the operating system has seeded one, as for ``default_rng()``."""
+        # NumPy gets its seeds through random._urandom. Python's generators call seed(None).
         entropy = vars(random)["_urandom"]
         seed = random.Random.seed
 
@@ -129,6 +130,7 @@ class PythonState:
         assign = nn.Module.__setattr__
 
         def find(layer: nn.Module, name: str) -> tuple[str, nn.Module] | None:
+            """Return the layer's path and the real layer, or None if this access is not to be recorded."""
             if not self._recording or name in _BOOKKEEPING or name.startswith("__") or get_ident() != thread:
                 return None
             return layers.get(id(get(layer, "__dict__")))
@@ -151,11 +153,13 @@ class PythonState:
             try:
                 yield
             finally:
+                # nn.Module had only inherited this method, so deleting the patch restores it.
                 del nn.Module.__getattribute__
                 nn.Module.__setattr__ = assign  # type: ignore[method-assign]
                 self._recording = False
 
     def _watch(self, label: str, get: Callable[[], Any], *, installed: bool = False) -> None:
+        """Remember how to ``get`` a value, and what it is now. A function's variables are watched too."""
         if label not in self._getters:
             if installed:
                 self._installed.add(label)
@@ -166,6 +170,7 @@ class PythonState:
     def _watch_attribute(self, path: str, layer: nn.Module, name: str) -> None:
         label = f"{path}.{name}"
         attributes = vars(layer)
+        # A stored tensor that the pass itself reads again was not left for the caller.
         self.stored.discard(label)
         registered = any(name in attributes[registry] for registry in ("_parameters", "_buffers", "_modules"))
         if not registered and label not in self._written:
@@ -173,6 +178,7 @@ class PythonState:
 
     def _watch_variables(self, function: Any) -> None:
         """Watch the global and enclosed variables of a function in the user's files or a layer's package."""
+        # Unwrap a property, a method or a partial to the plain function.
         for wrapped in ("fget", "__func__", "func"):
             if isinstance(function, property | MethodType | staticmethod | classmethod | partial):
                 function = getattr(function, wrapped, function)
@@ -185,6 +191,7 @@ class PythonState:
         if is_foreign or function.__globals__.get("__package__") == __package__:
             return
 
+        # The code may read a name from its own globals, or as an attribute of a module that it imports.
         names = _names_in(code)
         scopes = [function.__globals__]
         imported = (scopes[0].get(name) for name in names)
@@ -258,6 +265,7 @@ def comparable(value: Any, copies: dict[tuple[int, int], Any] | None = None, dep
     if (id(value), depth) not in copies:
         kind, parts = _parts(value)
         copy = kind, [(name, comparable(part, copies, depth - 1)) for name, part in parts]
+        # The entry keeps the value alive, so that no other object gets its id.
         copies[id(value), depth] = copy, value
     return copies[id(value), depth][0]
 
@@ -275,6 +283,7 @@ def _parts(value: Any) -> tuple[Any, list[tuple[Any, Any]]]:
     if isinstance(slots := getattr(type(value), "__slots__", None), tuple):
         attributes |= {name: getattr(value, name, None) for name in slots}
     named = [(name, part) for name, part in attributes.items() if not str(name).startswith(("__", "_abc_"))]
+    # An instance with attributes is compared by these. A class or an opaque object is compared by identity.
     return type(value) if named and not isinstance(value, type) else _Identity(value), named
 
 

@@ -37,6 +37,7 @@ def is_random(operator: object) -> bool:
 
 
 def _may_draw(node: fx.Node) -> bool:
+    """Return whether the operation may draw random numbers. An operation that is unknown may."""
     if node.op not in ("call_function", "call_method"):
         return False
     if isinstance(node.target, HigherOrderOperator):  # such as an autocast or no_grad block
@@ -126,6 +127,7 @@ class _HostDraws(TorchDispatchMode):
         if device != host:
             return func(*args, **kwargs)
 
+        # Pass the private generator if the operator can take one. Otherwise seed the default one from it.
         if not opaque and (overload := _overload_with_generator(func)) is not None:
             names = (argument.name for argument in func._schema.arguments)
             return overload(**dict(zip(names, args, strict=False)) | kwargs | {"generator": self._generator})
@@ -149,6 +151,7 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
             off = {name: 0.0 if "dropout" in name else False for name in _SWITCHES if name in given}
             return func(**given | off)
 
+        # The real call gives the result its shape and dtype. Its values are then replaced.
         drawn = func(**given)
         if func.overloadpacket is torch.ops.aten.randperm:
             return drawn.sort(descending=True).values

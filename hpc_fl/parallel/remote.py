@@ -49,6 +49,7 @@ class RankDispatcher(DeviceDispatcher):
             return super().__call__(*arguments, **keywords)
 
     def _read_metadata(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        # Another rank's weight is a meta tensor here. It must appear to be on the device that computes.
         if name_of(func) in _LOCATION and args and id(args[0]) in self._owners and args[0].is_meta:
             return func(torch.empty(0, dtype=torch.float32, device=self._current))
         return func(*args, **kwargs)
@@ -59,6 +60,8 @@ class RankDispatcher(DeviceDispatcher):
         if not weights:
             return super()._compute(func, args, kwargs)
 
+        # If one rank owns all the weights and they are larger than the other operands, that rank computes
+        # and sends the output. Otherwise the weights are sent, and every rank computes.
         owner, *others = {self._owners[id(weight)] for weight in weights}
         mostly_weights = 2 * sum(t.numel() for t in weights) > sum(t.numel() for t in operands)
         if func in _LAYERS and mostly_weights and not others and "out" not in kwargs:

@@ -39,6 +39,7 @@ def outdated(trace: Capture, arguments: Arguments) -> list[str]:
 
 def require_one_path(trace: Capture, batches: Sequence[Arguments]) -> None:
     """Raise ModelError unless a trace that holds for the first micro-batch holds for the others too."""
+    # Keep one micro-batch for each combination of sample shapes.
     by_shapes = {}
     for leaves in map(pytree.tree_leaves, batches):
         pairs = zip(leaves, trace.dims, strict=True)
@@ -118,6 +119,7 @@ def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list
         trace: The new trace.
         tensors: The names of the parameters and buffers that each stage used in the first trace.
     """
+    # The first stage that used each tensor, and for each operation the latest stage among its tensors.
     first_stage = {name: stage for stage, names in reversed(list(enumerate(tensors))) for name in names}
     needs = [
         max((first_stage.get(name, 0) for name in trace.weights_of(node)), default=0)
@@ -128,6 +130,7 @@ def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list
     ends = [0]
     for stage in range(1, len(tensors)):
         place = next((at for at, needed in enumerate(needs) if needed >= stage), len(needs))
+        # No cut may separate a value from a later in-place change of it.
         while barred[place]:
             place -= 1
         ends.append(place)

@@ -93,6 +93,7 @@ def inline_no_grad_blocks(root: fx.GraphModule, weights: Mapping[fx.Node, Tensor
         weights: The parameter or buffer that each placeholder stands for.
     """
     for node in list(root.graph.nodes):
+        # The block's first argument is its gradient mode. Several weight matrices mean several layers.
         if getattr(node.target, "__name__", "") == "wrap_with_set_grad_enabled" and not node.args[0]:
             used = (weights.get(operand) for operand in node.all_input_nodes)
             if sum(isinstance(weight, nn.Parameter) and weight.dim() > 1 for weight in used) > 1:
@@ -101,6 +102,8 @@ def inline_no_grad_blocks(root: fx.GraphModule, weights: Mapping[fx.Node, Tensor
 
 
 def _inline(root: fx.GraphModule, block: fx.Node, weights: Mapping[fx.Node, Tensor]) -> None:
+    """Replace the node ``block`` by the operations of its subgraph, and detach their inputs and outputs."""
+    # The block's arguments are its gradient mode, its subgraph, and an operand for each placeholder of that.
     body, *operands = block.args[1:]
     assert isinstance(body, fx.Node)
     graph = root.graph
@@ -117,10 +120,12 @@ def _inline(root: fx.GraphModule, block: fx.Node, weights: Mapping[fx.Node, Tens
         return copies[node]
 
     with graph.inserting_before(block):
+        # The subgraph's operations lie between its placeholders and its output node.
         for node in nodes[len(outer) : -1]:
             copies[node] = graph.node_copy(node, partial(copy_of, node))
             if node.op == "get_attr":
                 copies[node].target = f"{body.target}.{node.target}"
+        # Each user is getitem(block, i), which stands for element i of the output node's argument.
         for item in list(block.users):
             result = nodes[-1].args[0][item.args[1]]
             item.replace_all_uses_with(_detached(copy_of(result, result), result))

@@ -45,6 +45,7 @@ def leaf_dims(arguments: tuple[Any, ...], batch_dim: BatchDim) -> list[int | Non
     ]
     tensors = [(leaf, dim) for leaf, dim in pairs if isinstance(leaf, Tensor) and dim is not None]
     fitting = [dim < leaf.dim() for leaf, dim in tensors]
+    # A dimension for all arguments must fit at least one tensor. Dimensions by argument must all fit.
     if batch_dim != 0 and not (any(fitting) and (all(fitting) or isinstance(batch_dim, int))):
         shapes = [tuple(leaf.shape) for leaf, _ in pairs if isinstance(leaf, Tensor)]
         raise ModelError(f"batch_dim: got {batch_dim!r}, which does not fit an example of shapes {shapes}")
@@ -94,6 +95,7 @@ def find_batched_inputs(
         return tuple(name in named for name in names)
 
     sizes = list(map(batch_symbols, inputs, dims))
+    # The batch size is the first symbolic size among the outputs, or else among the inputs.
     batch = next(filter(None, (*map(batch_symbols, outputs), *sizes)), frozenset())
     if batch:
         batched = [bool(size & batch) for size in sizes]
@@ -103,6 +105,7 @@ def find_batched_inputs(
         batched = [place == first for place in range(len(lengths))]
         unsure = [not is_batched for is_batched in batched]
 
+    # An input that is as long as the batch, but is not tied to its size, may or may not be batched.
     first = batched.index(True)
     for name, length, ambiguous in zip(names, lengths, unsure, strict=True):
         if ambiguous and length == lengths[first]:
@@ -137,6 +140,7 @@ def find_target_dim(target: Tensor, samples: int, output_dim: int, named: int | 
     Raises:
         ModelError: If the target's shape does not show where its samples are.
     """
+    # The answer is 0 if that was named, or if none was named and the outputs have their samples there.
     if not named and (named == 0 or not output_dim):
         return 0
 

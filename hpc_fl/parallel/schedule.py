@@ -154,6 +154,7 @@ class _Simulation:
     def _ready(self, device: int, now: int) -> Iterator[Task]:
         """Yield the tasks that the device could start now: at most one for each kind and stage."""
         stages = range(device, self._stages, len(self._max_in_flight))
+        # Count the device's forward passes, its passes for input gradients, and those for weight gradients.
         begun, returned, done = (
             sum(self._next[kind, stage] for stage in stages)
             for kind in (TaskKind.FORWARD, self._kinds[1], self._kinds[-1])
@@ -167,6 +168,7 @@ class _Simulation:
             for stage in stages:
                 task = Task(kind, stage, self._next[kind, stage])
                 needed = needs(task, self._stages, self._kinds[1])
+                # A task that has not started counts as ending at ALL, which is never.
                 if task.microbatch < self._microbatches and all(
                     self._ends.get(before, ALL) <= now for before in needed
                 ):

@@ -35,6 +35,7 @@ def traced_shapes_hold(trace: Capture, values: Sequence[Any]) -> bool:
         for size, actual in zip(sample_shape(traced, dim), sample_shape(value, dim), strict=False):
             if isinstance(size, torch.SymInt) and not size.node.expr.is_number:
                 environment = size.node.shape_env
+                # A symbol must have the same size wherever it occurs.
                 valid &= sizes.setdefault(size.node.expr, actual) == actual
             else:
                 valid &= int(size) == actual

@@ -213,11 +213,13 @@ class Split:
         """
         trace = self._select_trace(batches)
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
+        # A single micro-batch is the whole batch, so its loss needs no weight.
         if len(sizes) == 1:
             return self._step(trace, batches, lambda outputs, _: loss(outputs, y))
 
         weighted = BatchLoss(loss, y, sizes, trace.output_dims, self._target_dims(trace, y, sum(sizes)))
         total = self._step(trace, batches, weighted)
+        # The check calls the loss again, so the loss's GPU must be current. The index -1 changes nothing.
         with torch.cuda.device(self.loss_device if self.loss_device.type == "cuda" else -1):
             inexact = torch.tensor([float(not weighted.check())], dtype=torch.float32, device="cpu")
         if self.together(inexact):  # Only the last stage's rank has seen the loss.
@@ -225,8 +227,10 @@ class Split:
         return total
 
     def _target_dims(self, trace: Capture, y: Any, samples: int) -> list[int]:
+        """Return the batch dimension of each leaf of the targets ``y``."""
         output_dim = next((dim for dim in trace.output_dims if dim is not None), max(trace.dims))
         target_dim = self.plan.options.target_dim
+        # If inputs and outputs share a later batch dimension, as in (time, batch), so do the targets.
         if target_dim is None and output_dim and output_dim in trace.input_dims:
             target_dim = output_dim
         return [find_target_dim(leaf, samples, output_dim, target_dim) for leaf in pytree.tree_leaves(y)]
@@ -242,7 +246,8 @@ class Split:
         Returns:
             The sum of the losses.
         """
-        return self.step(self.plan.capture.divide(_arguments(x), microbatches)[1], loss)
+        _, batches = self.plan.capture.divide(_arguments(x), microbatches)
+        return self.step(batches, loss)
 
     def step(self, batches: Sequence[tuple[Any, ...]], loss: Callable[[Any, int], Tensor]) -> Tensor:
         """Like :meth:`accumulate`, given the module's arguments for each micro-batch.
@@ -420,6 +425,7 @@ def split(
 
     ranks = 1 if party is None else party.size
     arguments = _arguments(example)
+    # By default a rank gets ``shards`` devices for each of its ceil(stages / ranks) stages.
     local_devices = map(
         torch.device, devices or _default_devices(module, arguments, -(-stages // ranks) * shards)
     )
@@ -452,6 +458,7 @@ def split(
             arguments = pytree.tree_map_only(Tensor, Tensor.cpu, arguments)
         return planned(module, arguments)
 
+    # ``module`` is a factory. ``reason`` says why it could not be built without allocating its weights.
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:
         warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)

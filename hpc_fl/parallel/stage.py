@@ -87,6 +87,7 @@ class Stage:
                 continue
             if tensor.grad is not None:
                 yield name, tensor.grad
+            # The step has changed this copy of a buffer in place.
             elif tensor._version > version and original.data_ptr() != tensor.data_ptr():
                 original.copy_(tensor)
         self._tensors = []
@@ -106,7 +107,8 @@ class Stage:
 
         for place in list(buffers):
             tensor = self._tensors[place]
-            # Only a large buffer is spared, because batch_norm writes its statistics without a new version.
+            # A large buffer that the pass has not changed is not copied again. A small one always is,
+            # because batch_norm changes its statistics without raising their version.
             if tensor.nbytes >= LARGE_BUFFER and tensor._version == self._versions[place]:
                 self._constant.add(place)
                 del buffers[place]

@@ -80,6 +80,8 @@ class StandardLoss:
         self._sums: set[Ref] = set()  # the linear combinations of terms
         unbatched = {Ref(index) for index, dim in enumerate(dims) if dim is None}
 
+        # Each call combines terms, works on constants alone, reduces the samples to a new term, or passes
+        # the samples on to its result.
         for call in trace.operations:
             used = [
                 leaf for leaf in pytree.tree_leaves((call.arguments, call.keywords)) if isinstance(leaf, Ref)
@@ -113,6 +115,7 @@ class StandardLoss:
         return self._trace.tensors[ref.index].shape
 
     def _is_linear(self, call: Operation) -> bool:
+        """Return whether the call gives a scalar that is again a linear combination of terms."""
         if call.keywords or self._shape(call.result):
             return False
         sums = [argument in self._sums for argument in call.arguments]
@@ -165,6 +168,7 @@ class StandardLoss:
 
     def _broadcast(self, used: Sequence[Ref], result: Sequence[int]) -> _Axis:
         """Return the axis of a pointwise result, in which each sample must meet only itself and constants."""
+        # Broadcasting aligns the last dimensions, so an operand with fewer has its axis shifted.
         axes = {
             axis._replace(dim=axis.dim + len(result) - len(self._shape(ref)))
             for ref in used
@@ -185,6 +189,7 @@ class StandardLoss:
         require(call.name not in ("l1_loss", "mse_loss") or given.get("weight") is None)
         axis = self._broadcast(used, shape)
         reduction = given["reduction"]
+        # "batchmean" divides by the size of dimension 0, which is a mean only if the samples are there.
         is_mean = axis.dim == 0 if reduction == "batchmean" else reduction != "sum"
         return axis if reduction == "none" else Term(call.name, is_mean)
 
@@ -196,6 +201,7 @@ class StandardLoss:
         target = tensors[given["target"].index]
         axis = scores._replace(dim=max(0, scores.dim - 1))  # The classes are in dimension 1.
         require(scores.dim != 1 and len(self._shape(given["input"])) > 1)
+        # Class probabilities have the shape of the scores. Class indices lack the classes' dimension.
         require(self._axes[given["target"]] == (scores if target.is_floating_point() else axis))
 
         if given["reduction"] == "none":
@@ -203,10 +209,12 @@ class StandardLoss:
         if given["reduction"] == "sum" or target.is_floating_point():
             return Term(call.name, is_mean=given["reduction"] != "sum")
 
+        # A mean over class indices divides by the number, or the total weight, of the labels not ignored.
         require(given["target"] not in self._trace.placeholders)
         counted = target != given["ignore_index"]
         if given["weight"] is None:
             return Term(call.name, labels=counted.sum())
+        # An ignored label looks up class 0, and its weight is then set to zero.
         weights = tensors[given["weight"].index][target.long() * counted] * counted
         return Term(call.name, labels=weights.sum(dtype=torch.float64))
 
@@ -238,6 +246,7 @@ def _indexed(dim: int, ndim: int, index: Any) -> int:
     indexed_dims = sum(type(item) in (int, slice) for item in items)
     items[ellipsis_at : ellipsis_at + 1] = [slice(None)] * (ndim - indexed_dims)
 
+    # None adds a dimension without consuming one, and an integer consumes one without leaving one.
     place = [place for place, item in enumerate(items) if item is not None][dim]
     require(items[place] == slice(None))
     return sum(not isinstance(item, int) for item in items[:place])
@@ -269,6 +278,7 @@ class TermShares(TorchFunctionMode):
         kwargs = kwargs or {}
         if name not in LOSSES and name not in REDUCTIONS:
             return func(*args, **kwargs)
+        # The next term that is expected. The index wraps around if the function computes more than it traced.
         term = self._terms[len(self._called) % len(self._terms)]
         if term.labels is not None and name == term.name:
             given = loss_arguments(name, args, kwargs)
@@ -278,6 +288,7 @@ class TermShares(TorchFunctionMode):
                 # A sum of many 16-bit losses could overflow.
                 total = losses.sum(dtype=torch.promote_types(losses.dtype, torch.float32))
                 return (total / term.labels).to(losses.dtype)
+        # Only a scalar is a term.
         if (result := func(*args, **kwargs)).dim():
             return result
         self._called.append(name)

@@ -80,10 +80,12 @@ def _expert_replacements(operations: Sequence[fx.Node]) -> dict[fx.Node, Callabl
 
 
 def _multiplies_by_experts(operation: fx.Node, weight: object) -> bool:
+    """Return whether the operation is a batched or grouped product with ``weight`` as its second factor."""
     if operation.args[1:2] != (weight,) or operation.args[0] is weight or operation.kwargs:
         return False
     if str(operation.target) in _GROUPED_PRODUCTS:
         dimensions = [operand.meta["val"].dim() for operand in operation.all_input_nodes]
+        # The operands are the rows, a matrix for each expert, and the offsets of the groups of rows.
         return dimensions == [2, 3, 1] and len(operation.args) == 3
     return bool(operation.target == aten.bmm.default)
 
@@ -127,8 +129,9 @@ def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset
 
 
 def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
+    """Return whether the operation has a replacement that works with ``parameter`` split by rows."""
     if operation.target == aten.embedding.default:
-        return not any(operation.args[3:])
+        return not any(operation.args[3:])  # scale_grad_by_freq and sparse
     if _transposes_experts(operation) or _multiplies_by_experts(operation, parameter):
         return True
     if operation.target == aten.addmm.default:
@@ -159,6 +162,8 @@ def _linear(
         if isinstance(bias, MultiDeviceTensor):
             bias = join_on(shards_of(bias), 0, home)
         return functional.linear(join_on(x, -1, home) if isinstance(x, ShardedValue) else x, weight, bias)
+
+    # A weight that is stored split by rows needs the whole input on every device.
     if isinstance(x, ShardedValue) and any(
         isinstance(tensor, MultiDeviceTensor) for tensor in (weight, bias)
     ):
@@ -197,6 +202,7 @@ def _by_experts(product: Any) -> Callable[..., Any]:
             return product(x, shards, *offsets)
         if offsets:
             return expert_parallel(x, shards, *offsets)
+        # A batched product: x has one entry for each expert, and is split as the experts are.
         pairs = zip(x.split([len(shard) for shard in shards]), shards, strict=True)  # type: ignore[no-untyped-call]
         return join_on([product(rows.to(shard.device), shard) for rows, shard in pairs], 0, x.device)
 
@@ -223,6 +229,7 @@ def _sharded_attention(
 ) -> Tensor:
     """Compute attention with the heads split over the devices, or on the first if they cannot be split."""
     count = len(context.devices)
+    # The tensors are (batch, heads, length, features). ``more`` is (dropout_p, is_causal).
     heads_share_mask = mask is None or mask.dim() < 3 or mask.shape[-3] == 1
     if (
         (more and more[0])  # dropout

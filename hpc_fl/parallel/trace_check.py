@@ -40,6 +40,7 @@ def settle_python_state(capture: Capture, module: nn.Module, example: Arguments)
     if not python.changed:
         return False
     before = python.snapshot() | python.generators()
+    # The first pass may fill a cache. If the second changes a value too, every pass is taken to.
     for passes in range(2):
         with without_compilation(module), preserved_buffers(module), python.counting_new_generators():
             _seeded_outputs(torch.no_grad()(lambda: invoke(module, example)), capture.device)
@@ -153,8 +154,10 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
         if gradient is None:
             return None
         sketches[name] = _sketch(gradient.to_dense())
+        # autograd.grad keeps what the hook returns, so return zeros that take no memory.
         return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
 
+    # Unequal values, because ones would give no gradient through outputs with a constant sum (softmax).
     output_grads = [
         torch.linspace(0.5, 1.5, output.numel(), dtype=torch.float32).view(output.shape).to(output)
         for output in outputs

@@ -99,6 +99,7 @@ class Workers:
         numbers = range(len(self.devices))
         futures = [self._pool.submit(self._run_pinned, number, work, streams) for number in numbers]
         errors = [error for future in futures if (error := future.exception()) is not None]
+        # Raise the first real error. An AbandonedError only follows from another stage's failure.
         for error in sorted(errors, key=lambda error: isinstance(error, AbandonedError)):
             raise error
 
