@@ -74,6 +74,7 @@ class RandomCohort(Cohort):
         self._factors = _inverse_inclusion(weights, size) if unbiased and weights is not None else None
         # A few rounds are drawn at once: with few parties it takes as long as one.
         self._block_rounds = max(1, min(_MAX_BLOCK_ROUNDS, _MAX_BLOCK_DRAWS // parties))
+        # Above that many parties a block is one round, which is what a draw by rejection gives.
         self._sparse_draw = weights is None and parties > _MAX_BLOCK_DRAWS and 2 * size <= parties
         self._block = -1
         self._cohorts: list[tuple[int, ...]] = []
@@ -89,6 +90,7 @@ class RandomCohort(Cohort):
         """Return the first ``size`` distinct party ids of a random stream, sorted."""
         first_occurrences = np.arange(0)
         draws = 2 * self._size
+        # If there are too many duplicates, read the same stream again, twice as far.
         while len(first_occurrences) < self._size:
             party_ids = below(self._parties, stream, np.arange(1), draws)[0]
             first_occurrences = np.unique(party_ids, return_index=True)[1]
@@ -100,6 +102,7 @@ class RandomCohort(Cohort):
         if self._sparse_draw:
             return [self._draw_by_rejection(key(self._seed, Stream.COHORT, first))]
         streams = [key(self._seed, Stream.COHORT, first + i) for i in range(self._block_rounds)]
+        # (rounds, parties). A cohort is the parties with the smallest draws, which weights make exponential.
         draws: NDArray[Any] = columns_of(np.array(streams, np.uint64), self._parties)
         if self._rates is not None:
             uniforms = ((draws >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53  # between 0 and 1
@@ -159,6 +162,8 @@ class Clustered(Cohort):
     """
 
     def __init__(self, size: int, seed: int, sizes: NDArray[np.int64]) -> None:
+        # Lay the parties on a line, largest first, each ``size`` times as long as its number of samples.
+        # Cluster k is the k-th stretch of length ``total``, and a draw picks one point in each stretch.
         self._order = np.argsort(-sizes, kind="stable")
         self._ends = size * np.cumsum(sizes[self._order])
         self._total = int(sizes.sum())

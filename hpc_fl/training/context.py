@@ -90,6 +90,7 @@ class Round:
 
     def step_length(self, party: int) -> float:
         """Return the party's steps times the learning rate, or 0 if that is negligible."""
+        # A party without steps counts as having taken one.
         length = self.local_lr * (self.steps[party] or 1.0)
         return length if length > _SHORTEST_STEP else 0.0
 
@@ -150,6 +151,7 @@ def with_round(one: S, round_: Round) -> S:
     if not _customises_copying(kind):
         return copy_with(one, round=round_)
     bound = copy(one)
+    # The class may be a frozen dataclass.
     object.__setattr__(bound, "round", round_)
     return bound
 

@@ -34,6 +34,7 @@ def seed_generators(seed: int, devices: Iterable[torch.device]) -> None:
 
 def restored_generators() -> ExitStack:
     """Return a context that restores the present global generators of Python, NumPy and torch at its end."""
+    # The callbacks run in reverse order: acquire the lock, restore the states, release the lock.
     stack = ExitStack()
     stack.callback(GLOBAL_GENERATORS.release)
     with GLOBAL_GENERATORS:
@@ -41,7 +42,7 @@ def restored_generators() -> ExitStack:
         stack.callback(np.random.set_state, np.random.get_state(legacy=False))  # noqa: NPY002
         for generator in (torch.default_generator, *torch.cuda.default_generators):
             stack.callback(generator.set_state, generator.get_state())
-        if not torch.cuda.default_generators:
+        if not torch.cuda.default_generators:  # CUDA is not initialised yet.
             stack.callback(_restore_pending_seeds, dict(vars(torch.cuda._lazy_seed_tracker)))
     stack.callback(GLOBAL_GENERATORS.acquire)  # Until the end, threads that load data may need the lock.
     return stack

@@ -26,6 +26,7 @@ def round_costs(steps: LocalSteps, counts: Int64Array, parties: Sequence[int]) -
     per_epoch = steps.per_epoch(counts)
     epoch_samples = counts if steps.batch_size is None else np.minimum(counts, per_epoch * steps.batch_size)
     samples = epoch_samples * total_steps // np.maximum(per_epoch, 1)
+    # Twice (samples + steps * mean batch / 2), which stays an integer.
     costs: Int64Array = 2 * samples + total_steps * (samples.sum() // max(1, int(total_steps.sum())))
     return costs
 
@@ -46,7 +47,7 @@ def divide(costs: Int64Array, ranks: int) -> Int64Array:
             break
 
         busiest_parties = np.flatnonzero(rank_of == busiest)
-        moved_cost = costs[busiest_parties, None] - costs
+        moved_cost = costs[busiest_parties, None] - costs  # (the busiest rank's parties, all parties)
         # A swap gains what the busiest rank sheds, unless the other rank then has more.
         gains = np.minimum(moved_cost, loads[busiest] - loads[rank_of] - moved_cost)
         given, received = divmod(int(gains.argmax()), len(costs))

@@ -168,6 +168,7 @@ class LocalBuffers:
         if not self._initial:
             return
         template = self._flatten_on_host(self._initial)
+        # The sum of the parties' states, followed by their number.
         total = torch.zeros(len(template) + 1, dtype=torch.float64)
         for state in self._kept.values():
             total[:-1] += self._flatten_on_host(state)
@@ -255,7 +256,7 @@ def samples_of(
 
     A sample counts by the fraction of its labels that is not ignored. ``store`` must have the rows in memory.
     """
-    if loss.shares(store.y[:0]) is None:
+    if loss.shares(store.y[:0]) is None:  # No label can be ignored. extents() gives (starts, counts).
         return store.extents(party_ids)[1]
     shares = (loss.shares(store[party][1]) for party in party_ids)
     return np.array([0.0 if share is None else float(share.sum()) for share in shares])
@@ -294,6 +295,7 @@ class OnDemandSamples:
             self._counts = store.counts
             self._counted = {}
         if party not in self._counted:
+            # Samples that do not depend on their batch are read in large batches, and others as in training.
             size = self._at_once if store.repeats(party) else (self._batch_size or store.samples(party))
             batches = store.scan([party], max(1, size))
             shares = [share for _, batch in batches if (share := self._shares(batch)) is not None]

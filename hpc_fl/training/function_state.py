@@ -24,6 +24,7 @@ def pack_state(state: Mapping[Any, Any]) -> dict[str, Tensor]:
     tensors: dict[str, Tensor] = {}
 
     def describe(value: Any) -> Any:
+        """Return a plain value as it is, and anything else as [kind, content]. Tensors go to ``tensors``."""
         if isinstance(value, Tensor):
             name = str(len(tensors))
             tensors[name] = value.detach().to("cpu", copy=True).contiguous()

@@ -232,6 +232,10 @@ class OptimizerSpec:
         return bool(self.options_of(name).get("lr", self._base_rate) != self._base_rate)
 
     def _grouped(self, parameters: Sequence[Tensor], names: Iterable[str], lr: float) -> list[dict[str, Any]]:
+        """Return torch's parameter groups, one for each distinct set of options.
+
+        A group's ``rate_factor`` is its rate relative to the optimiser's, which :meth:`set_rate` keeps.
+        """
         groups: dict[str, dict[str, Any]] = {}
         for parameter, name in zip_longest(parameters, names):
             options = {} if name is None else self.options_of(name)
@@ -264,6 +268,7 @@ class OptimizerSpec:
         return self._at(round_, step).lr
 
     def _at(self, round_: int, step: int) -> Scheduled:
+        """Return the schedule's values at a local step. Steps past the round's last keep its values."""
         return self._table[round_ * self.steps + min(step, self.steps - 1)]
 
     def scheduled(self, lr: float, round_: int) -> float:
@@ -319,6 +324,7 @@ class OptimizerSpec:
         if self.steps == 1 or not self.learning_rate(round_):
             return distances[steps]
 
+        # The rate changes within the round, so weight each step's length by its own rate.
         lengths = (after - before for before, after in pairwise(distances[: steps + 1]))
         moved = sum(self.learning_rate(round_, step) * length for step, length in enumerate(lengths))
         return moved / self.learning_rate(round_)

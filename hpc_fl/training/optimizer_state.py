@@ -13,6 +13,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.training.optim import OptimizerSpec, Stepper
 
 _SIDE: Final = 4
+"""The side of the square matrix on which a trial step reveals an optimiser's state."""
 
 
 def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:

@@ -69,7 +69,7 @@ class LocalSteps:
     def _cut_stragglers(self, steps: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
         """Return ``steps`` with each straggler's count reduced to a random part of it."""
         streams = extend_keys(np.array(self.stream, np.uint64), np.array(parties, np.int64))
-        # Two uniform numbers in [0, 1) for each party.
+        # Two uniform numbers in [0, 1) for each party, from the top 53 of 64 random bits.
         straggler_draw, fraction = (columns_of(streams, 2) >> np.uint64(11)).astype(np.float64).T * 2.0**-53
         reduced_steps = np.minimum(steps, 1 + (fraction * steps).astype(np.int64))
         return np.where(straggler_draw < self.stragglers, reduced_steps, steps)
@@ -121,6 +121,7 @@ def plan_batches(
 ) -> BatchPlan:
     """Plan these parties' shuffled batches for one round. A party's do not depend on the other parties."""
     epochs, order_counts, template = _plan_template(work.of(counts, party_ids), counts.tobytes())
+    # One random key, and from it one permutation of the samples, for each party and epoch.
     base = np.array(key(seed, Stream.ORDER, round_), dtype=np.uint64)
     keys = extend_keys(base, np.array(party_ids, dtype=np.int64)[:, None])
     keys = extend_keys(keys, np.arange(epochs)[None, :]).reshape(-1)
@@ -141,6 +142,7 @@ def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray
     per_epoch = work.per_epoch(counts)
     steps = work.total(counts, range(len(counts)))
     longest = int(counts.max(initial=0))
+    # The most epochs that any party begins: its steps over its batches per epoch, rounded up.
     epochs = max(1, int((-(-steps // np.maximum(per_epoch, 1))).max(initial=0)))
     max_steps = int(steps.max(initial=0))
     require_memory(
@@ -161,6 +163,7 @@ def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray
     # The samples of each batch, (S, B, b).
     slot = np.arange(int(sizes.max(initial=0)))
     is_real = slot < sizes[:, :, None]
+    # The permutation that each batch reads, (S, B). Each is padded to ``longest`` in the flattened array.
     order = np.arange(len(counts)) * epochs + np.minimum(epoch, epochs - 1)
     # Filler is a sample of the batch itself: another might hold a NaN, which a weight of 0 does not stop.
     filler = np.minimum(batch_start, np.maximum(counts - 1, 0))[:, :, None]

@@ -112,6 +112,7 @@ class BatchFeed(TensorFeed):
             close()
 
     def _parts(self, size: int) -> int:
+        """Return the number of micro-batches for a batch of ``size`` samples."""
         return max(1, min(self.work.accumulate, size // self.work.steps.smallest))
 
     def _requests(self) -> Iterator[Request]:

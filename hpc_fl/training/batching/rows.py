@@ -30,6 +30,7 @@ class OnDemandRows:
     def __getitem__(self, index: slice | Tensor) -> Tensor:
         store = self._store
         rows = np.arange(*index.indices(len(self))) if isinstance(index, slice) else index.cpu().numpy()
+        # Turn each row into its party and its index among that party's samples.
         places = np.searchsorted(store.starts + store.counts, rows, side="right")
         pairs = zip((store.party_ids[place] for place in places), rows - store.starts[places], strict=True)
         batches = store.batches(Request(party, np.array([row]), key(party, int(row))) for party, row in pairs)

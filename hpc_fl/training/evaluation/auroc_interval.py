@@ -72,11 +72,14 @@ def person_interval(area: float, sums: Sequence[float], rows: Sequence[float], c
     if area in (0, 1):
         return _separated_interval(area, census.rarer_class)
 
+    # variance = sum(u^2) / N^2 + sum(v^2) / P^2 + 2 sum(u v) / (N P) for N negative and P positive rows,
+    # where each term is corrected by n / (n - 1) for its number of people.
     people = census.negative_people, census.positive_people, census.people
     divisors = rows[0] ** 2, rows[1] ** 2, rows[0] * rows[1] / 2
     variance = sum(
         n / (n - 1) * term / divisor for n, term, divisor in zip(people, sums, divisors, strict=True)
     )
+    # The logit's derivative, 1 / (area (1 - area)), takes the standard error to the logit scale.
     margin = _t_quantile(census.rarer_class - 1) * sqrt(max(0.0, variance)) / (area * (1 - area))
     centre = log(area / (1 - area))
     # (1 + tanh(x / 2)) / 2 is the sigmoid of x.

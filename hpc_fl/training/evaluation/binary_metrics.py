@@ -56,6 +56,7 @@ class BinaryRows:
             counts: The histogram (2, BINS) of all rows, of which these may be a part.
             area: The AUROC of all rows.
         """
+        # For each bin, the share of each class's rows that score lower. Ties count half.
         negative, positive = (mid_ranks(histogram) / histogram.sum() for histogram in counts)
         placements = np.where(self.labels == 1, negative[self.bins], 1 - positive[self.bins])
         distinct, person = np.unique(self.people, return_inverse=True)
@@ -95,12 +96,14 @@ def scores(counts: Counts) -> dict[str, Any]:
         "auroc_interval": row_interval(area, negatives, positives),
         "average_precision": average_precision(counts),
         "calibration_error": calibration_error(PROBABILITIES, rows, counts[1]),
+        # The lower half of the bins has negative log-odds, and so predicts class 0.
         "confusion": confusion(counts.reshape(2, 2, -1).sum(2)),
     }
 
 
 def average_precision(counts: Counts) -> float:
     """Return the mean precision at the positive rows of a histogram (2, bins)."""
+    # From the highest score down, so that the cumulative sums count the rows at or above each threshold.
     negative, positive = counts[:, ::-1]
     flagged = (negative + positive).cumsum()
     precision = positive.cumsum() / np.where(flagged > 0, flagged, 1)

@@ -58,6 +58,7 @@ class EnsembleEvaluator(Evaluator):
 
     @torch.no_grad()
     def __call__(self) -> Scores:
+        # Score this rank's members, each as (loss, accuracy), and add up their outputs or votes.
         total = torch.zeros(0, dtype=torch.float32)
         members = self._members()
         scores = list[tuple[float, float | None]]()
@@ -74,6 +75,7 @@ class EnsembleEvaluator(Evaluator):
                 contribution = torch.zeros_like(contribution)
             total = contribution if not len(total) else total + contribution
 
+        # Every rank gets the ensemble's outputs for all samples, and scores every P-th of them.
         total = total.float().cpu().contiguous()
         self._measure.reduce(total, "measuring", message=PARTY_MODELS)
         ensemble_outputs = combine_contributions(total.to(y.device), max(1, int(members.sum())), self.combine)
@@ -85,6 +87,7 @@ class EnsembleEvaluator(Evaluator):
             self.metrics.observe(ensemble_outputs, y)
             metrics = self.metrics.compute()
 
+        # Combine the ranks' sums, and the spreads over the parties and over the members.
         own_sums = self._own_sums() if self.spread else np.zeros((0, 2))
         losses = np.array([loss for loss, _ in scores])
         accuracies = np.array([accuracy for _, accuracy in scores if accuracy is not None])

@@ -1,4 +1,9 @@
-"""Evaluates the global model, or each party's own model and the mean of those models."""
+"""Evaluates the global model, or each party's own model and the mean of those models.
+
+Scores are carried as *sums* (3, 2), which ranks and parties can add: a numerator and a denominator for each
+of loss, accuracy and F1. A *table* (B, 3, 2) has the sums of B parties. A party's *own model* is the one that
+it holds: with its personal parameters and local buffers, or a whole model as under gossip.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
@@ -143,6 +148,7 @@ class Evaluator:
         if sample is not None and sample.of_test_set:
             names += ["model_accuracy", "model_loss"]
         if test is not None:
+            # The own models' scores come from the same passes as one of the scores above.
             underlying_score = "model_loss" if test.shared else "by_party"
             if test.parts > 1 or underlying_score in names:
                 names += _OF_OWN_MODELS
@@ -173,6 +179,7 @@ class Evaluator:
             return self._share, np.concatenate([np.zeros(0, np.int64), *of_parties])
         people = self.people.test(len(self.test))
         is_rank_zero = self.transport.rank == 0
+        # Rank 0 decides whether a person has several rows, and the sum tells the others.
         clustered = np.array([int(is_rank_zero and Census.of(people).clustered)])
         if not self.targets or not self.pooling.add(clustered)[0]:
             return self._share, np.arange(int(self._share.counts.sum()))
@@ -208,7 +215,7 @@ class Evaluator:
 
         if metrics is None:
             return self._measure.total(self._share, self._part), None
-        if metrics.replicated:
+        if metrics.replicated:  # Every rank observes all test samples, so the metrics need no message.
             self._measure.total(self._all_held_out, observe=metrics.observe)
         sums = self._measure.total(self._share, self._part, None if metrics.replicated else metrics.observe)
         return sums, metrics.compute()
@@ -258,6 +265,7 @@ class Evaluator:
         share = self._share
         total = int(share.counts.sum())
         # A store that is divided by batches has the samples of all ranks. One sample is too few for a batch.
+        # ``_part[1]`` is the number of ranks for such a store, and otherwise 1.
         wanted = max(2, samples * self._part[1] // self.transport.size)
         chosen = np.linspace(0, total, min(wanted, total), endpoint=False, dtype=np.int64)
         starts = dict(zip(share.party_ids, share.counts.cumsum() - share.counts, strict=True))
@@ -267,6 +275,7 @@ class Evaluator:
             return rows[(rows >= 0) & (rows < count)]
 
         store = share.subset(rows_of)
+        # A Measure remembers what it has seen, such as the outputs' range, so the sample gets a copy.
         measure = copy(self._measure)
         return lambda: measure.total(store, self._part)
 
@@ -282,6 +291,7 @@ class Evaluator:
         self.model.module.eval()
         if self.masking is not None and self.test is None:
             self._measure.total(self._share, observe=self.metrics.observe)
+            # A metric's state should have at most one number for each ``least`` people.
             self.metrics.try_locally(self.pooling.census.people // self.masking.least)
         else:
             self._shared_sums()
@@ -327,6 +337,7 @@ class Evaluator:
         With ``test``, the parties' own models are also scored there.
         """
         rows = self._rows(self._target_share.x, self._target_share.y, self._people) if self.targets else []
+
         table = None
         if test is not None and test.shared:
             for party in self._each_own_model(self.store):
@@ -338,6 +349,7 @@ class Evaluator:
             ]
             table = np.array(party_sums).reshape(-1, 3, 2)
 
+        # Parties are scored for the spread of their accuracies, or to be listed by name.
         if not (self.spread and (self.loss.classifies or self.store.names)):
             return rows, None, []
         if table is None:
@@ -348,6 +360,7 @@ class Evaluator:
     def _with_local(
         self, scores: Scores, sums: Values, rows: Sequence[TargetRows], parties: Sequence[PartyScores]
     ) -> Scores:
+        """Return ``scores`` with the part that stays on this rank, if ``self.local`` asks for it."""
         local = None
         if self.local:
             party_scores = parties if self.spread else self._site_scores(sums, rows)
@@ -393,6 +406,7 @@ class Evaluator:
 
     def _rows(self, x: Tensor, y: Tensor, people: Integers) -> list[TargetRows]:
         """Return the loaded model's predictions for each target."""
+        # A single binary target has two logits. Otherwise there is one output for each target.
         width = 2 if len(self.targets) == 1 and self.targets[0].positive else len(self.targets)
         outputs = [*self._measure.outputs(x)] if len(x) else [x.new_zeros(0, width)]
         return target_rows(self.targets, torch.cat(outputs), y, people)
@@ -409,6 +423,7 @@ class Evaluator:
         """Return the sums (B, 3, 2) of each hosted party that has samples, with its own model."""
         store = self._scored
         occupied = self._scored.counts > 0
+        # If all parties have the same model, one pass scores them all.
         if not (self.model.has_local_state or self.own) and occupied.any():
             if self._by_party is not None and self._tests_each_party:
                 return self._by_party[occupied]
@@ -454,6 +469,7 @@ class ConsensusEvaluator(Evaluator):
         must call this and gets the same scores.
         """
         mean = self.mean(rows) if mean is None else place_like(mean, self.model.values)
+        # This rank's sum of |row - mean|^2, which is not needed if the caller has given the distance.
         compared_rows = rows if distance is None else ()
         differences = (row[chunk] - mean[chunk] for row in compared_rows for chunk in self._chunks())
         norms = [
@@ -466,11 +482,12 @@ class ConsensusEvaluator(Evaluator):
 
         sums_of_own, test_scores = self._own_models(rows)
         groups = [ratios(sums_of_own), *test_scores]
-        # This precedes the mean's scores, which use the same metrics.
+        # The own models' metrics must be read before the mean is scored, as both use the same objects.
         result = self._own_scorer.add_to(Scores(float("nan"), None, None))
 
         self._load_mean(mean)
         shared_sums, metrics = self._shared_sums()
+        # One message sums both the flattened sums (3, 2) and, as its last element, the squares.
         sums = np.append(shared_sums, squares)
         sums, (party_spread, model_accuracy, model_loss) = self._measure.together(sums, groups)
         loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
@@ -546,12 +563,13 @@ class ConsensusEvaluator(Evaluator):
         """
         own_sums: Values = np.zeros((0, 2))
         groups: tuple[list[float], list[float]] = ([], [])  # accuracies, losses
-        score_index = int(self.loss.classifies)
+        score_index = int(self.loss.classifies)  # The sums have the loss in row 0, and the accuracy in row 1.
         sample = self.sample
         store = self._scored
         test = self._all_held_out if self.spread else None
         parts = 1
         if test is not None and sample is not None and sample.of_test_set:
+            # Divide the test set into enough parts that none exceeds the sample's size.
             parts = max(1, -(-int(test.counts.sum()) // sample.size))
 
         for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):

@@ -109,6 +109,7 @@ class IsolatedFunction:
             with _undone(self._model):
                 return _as_scores(call(0))
 
+        # A first call may initialise weights or draw tensors. Undoing it would lose them, so that is refused.
         attributes = attributes_of(module)
         with _undone(self._model):
             weights = InitialWeights(module)
@@ -126,11 +127,12 @@ class IsolatedFunction:
         return scores
 
     def _call(self, batches: EvaluationBatches, context: EvaluationContext, draw: int) -> object:
+        """Run the function once. Calls with another ``draw`` get other random numbers."""
         model = self._model
         seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1, draw)
         with restored_generators(), self._isolation.party(model.device), torch.no_grad(), model.casting():
             seed_generators(seed, model.devices)
-            np.random.seed(key(seed) >> 32)  # noqa: NPY002
+            np.random.seed(key(seed) >> 32)  # noqa: NPY002 - it takes 32 bits
             random.seed(seed)
             try:
                 return self._function(model.module, batches, context)
@@ -153,6 +155,7 @@ def _undone(model: FlatModel) -> Iterator[None]:
     objects = ObjectState(module)
     values = model.values.to("cpu", copy=True)
     frozen = {name: tensor for name, tensor in module.named_parameters() if not tensor.requires_grad}
+    # Some frozen parameters are known to be changed by the forward pass, so those are copied too.
     party_frozen = {name: frozen[name].to("cpu", copy=True) for name in model.changing_frozen}
     digests = {name: digest_in_place(tensor) for name, tensor in frozen.items()}
     leaves = [tensor for tensor in named_tensors(module).values() if tensor.is_leaf]

@@ -123,7 +123,7 @@ class FunctionScorer:
         on_shared_test = on_shared_test and self.scores_parties and self.test is not None
         if own_test is not None and own_test.shared:
             on_shared_test = True
-        if load_each is None and self.test is None:
+        if load_each is None and self.test is None:  # score_shared_model has made these very calls.
             if on_own_samples:
                 self._calls.own_samples.extend(self._calls.shared_model)
             return
@@ -138,7 +138,10 @@ class FunctionScorer:
                 self._call(self._calls.shared_test, self._shared_test, 0, party)
 
     def _call(self, calls: list[Call], store: PartyStore, owner: int, party: int | None) -> None:
-        """Add a call to ``calls``. An error of ours waits for :meth:`combine`, so that all ranks raise it."""
+        """Score the samples of ``owner`` in ``store`` as ``party``, and append the result to ``calls``.
+
+        A ModelError is kept until :meth:`combine`, so that all ranks raise it.
+        """
         if self._failure is not None:
             return
         batches = EvaluationBatches(store, owner, self.batch_size)
@@ -183,6 +186,7 @@ class FunctionScorer:
         )
 
     def _gather(self) -> Calls:
+        """Return all ranks' calls in the order of the parties, and forget this rank's (collective)."""
         message = self._failure, self._calls
         self._calls = Calls([], [], [])
         self._failure = None

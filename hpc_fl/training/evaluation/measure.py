@@ -128,7 +128,8 @@ class Measure:
         part: tuple[int, int] = (0, 1),
         observe: Observer | None = None,
     ) -> Values:
-        self._model.share.gather()
+        """Return the parties' sums (B, 3, 2), reading batch by batch. ``part`` is as in :meth:`total`."""
+        self._model.share.gather()  # If ranks share the model's layers, this updates their copies.
         places = {party: place for place, party in enumerate(parties)}
         sums = torch.zeros(len(parties), 3, 2, dtype=torch.float64, device=self._model.device)
         for party, batch in store.scan(parties, self._fits, part):
@@ -154,6 +155,7 @@ class Measure:
         outputs, targets = call.align(logits_of(returned), batch.targets)
         if loss.classifies and targets.numel():
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
+            # The terms are means over a sample's labels, so the number of labels turns them into counts.
             sums[1:] += _accuracy_and_f1_terms(loss, outputs, targets).sum(0) * targets[0].numel()
         if observe is not None:
             observe(outputs, targets)
@@ -231,6 +233,7 @@ class Measure:
         Returns:
             The total sums, and each group's :data:`Spread`, or None if no party has a value.
         """
+        # The first allreduce adds the sums, and each group's sum, sum of squares and count.
         moments = [np.array([values.sum(), np.square(values).sum(), len(values)]) for values in groups]
         message = np.concatenate([sums, *moments])
         self.reduce(message, "control")
@@ -241,6 +244,7 @@ class Measure:
         # (groups, 2): the largest value, and the most values that any rank has.
         largest = np.array([(values.max(initial=-np.inf), len(values)) for values in groups])
         self.reduce(largest.reshape(-1), "control", "max")
+        # The lowest tenth of a group, rounded up, may all be on one rank, so each offers up to that many.
         tenths = [-(-int(count) // _TENTH) for _, _, count in moments]
         most_per_rank = np.minimum(tenths, largest[:, 1]).astype(int).tolist()
         tails = self._lowest(groups, tenths, most_per_rank)
@@ -267,7 +271,7 @@ class Measure:
 
         table = np.empty((transport.size, len(message))) if transport.rank == 0 else None
         transport.gather(message, table)
-        if table is not None:
+        if table is not None:  # (ranks, sum(most)), with one range of columns for each group
             parts = np.split(table, np.cumsum(most)[:-1], axis=1)
             tails[:] = [_tail(part, count) for part, count in zip(parts, numbers, strict=True)]
         transport.broadcast(tails)

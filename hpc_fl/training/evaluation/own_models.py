@@ -92,6 +92,7 @@ class OwnModelScores:
         return replace(scores, own_loss=loss, own_accuracy=accuracy, own_metrics=self._metric_values())
 
     def _metric_values(self) -> dict[str, float] | None:
+        """Return the own models' metrics (collective). A failure turns them off, unless one is monitored."""
         if self._metrics is None:
             return None
         try:
@@ -106,6 +107,7 @@ class OwnModelScores:
             return None
 
     def _mean_over_models(self, names: tuple[str, ...]) -> dict[str, float]:
+        """Return each metric's mean over all ranks' models for which it is finite (collective)."""
         by_model = self._by_model
         self._by_model = []
         values_by_metric = [

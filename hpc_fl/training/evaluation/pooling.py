@@ -133,10 +133,12 @@ class Pooling:
             exact_scores(target, predictions, census, self.add)
             for target, predictions, census in zip(self.targets, rows, self.censuses, strict=True)
         ]
+        # (B, 2): the sums' row 1, which is the accuracy, or for regression row 0, the loss.
         party_sums = np.zeros((0, 2)) if table is None else table[:, int(self.classifies)]
         total, (accuracies,) = self.measure.together(sums.ravel(), [ratios(party_sums)])
         by_party = None if table is None else self.measure.by_party(store, party_sums)
 
+        # A binary target also gets each party's AUROC.
         if by_party and any(target.positive for target in self.targets):
             hosted_areas = {party.name: areas_of(party.targets) for party in parties}
             areas_by_rank = allgather_site_scores(self.transport, self.ledger, hosted_areas)

@@ -52,14 +52,16 @@ def target_rows(
         return [BinaryRows.of(outputs[:, 1] - outputs[:, 0], y.flatten(), people)]
     shape = len(y), len(targets)
     columns = zip(outputs.reshape(shape).double().T, y.reshape(shape).T, strict=True)
-    return [
-        BinaryRows.of(predicted, actual, people)
-        if target.positive
-        else np.array(
-            [len(actual), actual.sum(), actual.double().square().sum(), (predicted - actual).square().sum()]
-        )
-        for target, (predicted, actual) in zip(targets, columns, strict=True)
-    ]
+    rows: list[TargetRows] = []
+    for target, (predicted, actual) in zip(targets, columns, strict=True):
+        if target.positive:
+            rows.append(BinaryRows.of(predicted, actual, people))
+        else:
+            total = actual.sum()
+            squares = actual.double().square().sum()
+            squared_error = (predicted - actual).square().sum()
+            rows.append(np.array([len(actual), total, squares, squared_error]))
+    return rows
 
 
 def target_censuses(targets: Sequence[Target], y: Tensor, people: Integers) -> list[Census]:
@@ -136,6 +138,7 @@ def target_metrics(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str,
 
 
 def _metrics(target: Target, sums: Sums) -> dict[str, Any]:
+    """Return a target's scores from its histogram (2, bins), or from the four sums of a numeric target."""
     if target.positive:
         return scores(sums) | {"positive": target.positive}
     count, total, squares, errors = sums.tolist()

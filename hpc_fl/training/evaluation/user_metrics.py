@@ -147,7 +147,7 @@ class UserMetrics:
         self._add = secure_sum or self._plain_sum
         self.unsummable = [name for name in metrics if name not in self._sums]
         self.replicated = self.classes_first = False
-        self._flat: dict[str, bool] = {}
+        self._flat: dict[str, bool] = {}  # By metric, whether it takes targets (n, 1) as (n,).
         self.names = tuple(metrics)
         self._reset()
 
@@ -200,6 +200,7 @@ class UserMetrics:
             if self._transport.size > 1 and not self.replicated:
                 self._add_states()
                 self._gather_predictions()
+            # Rank 0 computes the scores, and every rank takes them from its reply.
             scores: dict[str, float] = self._agree(self._scores() if self._transport.rank == 0 else {})[0]
         finally:
             self._reset()
@@ -215,7 +216,7 @@ class UserMetrics:
             HpcFlError: On every rank, if a metric fails on a batch, or cannot be computed on any rank.
         """
         try:
-            self._agree(None)
+            self._agree(None)  # This raises a failure that any rank had while it observed its batches.
             self._warn_of_detail(most)
             names = list(self._scores()) if self._observed else []
             # A metric can be undefined for one site's samples, such as a recall without positives.
@@ -224,7 +225,7 @@ class UserMetrics:
             names_by_rank = [
                 rank_names for rank_names in self._agree(None if failure else names) if rank_names
             ]
-            if not names_by_rank:
+            if not names_by_rank:  # No rank could compute the metrics, so the failure is raised after all.
                 self._failure = failure
                 self._agree(None)
         finally:
@@ -252,6 +253,7 @@ class UserMetrics:
 
     @contextmanager
     def _guard(self, name: str) -> Iterator[None]:
+        """Catch an error of the metric ``name``, and keep the first such error for :meth:`_agree`."""
         try:
             yield
         except Exception as error:  # The other ranks wait for this one, so it must continue.
@@ -268,6 +270,7 @@ class UserMetrics:
             sent_reason = reason
         replies = allgather_json(self._transport, (value, name, sent_reason))
 
+        # This rank's own failure comes first, with its full text. An empty name means no failure.
         failures = [(name, reason), *((name, reason) for _, name, reason in replies)]
         for name, reason in failures:
             if name:
@@ -297,6 +300,7 @@ class UserMetrics:
         if not changes:
             return
 
+        # Sum all changes in one message, and write the totals back.
         joined = self._add(torch.cat([change.flatten() for change in changes]).numpy())
         parts = np.split(joined, np.cumsum([change.numel() for change in changes])[:-1])
         for (name, state), change, summed in zip(places, changes, parts, strict=True):
@@ -324,6 +328,7 @@ class UserMetrics:
             BytesIO(payload) for payload in allgather_bytes(self._transport, message.getvalue()) if payload
         ]
         files_to_read = files if self._transport.rank == 0 else []
+        # Each rank's file holds two arrays in a row: its outputs, and then its targets.
         self._kept = [
             (torch.from_numpy(np.load(file)), torch.from_numpy(np.load(file))) for file in files_to_read
         ]

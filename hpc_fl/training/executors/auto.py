@@ -103,6 +103,7 @@ def measure_fastest_executor(
     other_masks = bool(max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks))))
     cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing, other_masks))
     cache = CachedMeasurement(transport, "executor", cache_key)
+    # A cached choice of the loop always holds. One of vmap holds only if vmap still accepts the model.
     cached = cache.known
     if cached is not None and (
         cached["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
@@ -155,7 +156,7 @@ def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hoo
         return False
     with suppress(Exception):
         return draws_random_numbers(model, first_rows(_largest_party(store).x, size))
-    return True
+    return True  # The trial pass has failed, so the model may draw.
 
 
 def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> VmapExecutor:
@@ -167,6 +168,7 @@ def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> Vma
     peak_bytes = step_bytes(model, work, _largest_party(store), size) if size else 0
     if work.group_size is not None and work.group_size(peak_bytes) < 2:
         raise ModelError(_TOO_LARGE)
+    # The peak includes the float32 gradients, 4 n bytes. The rest are activations.
     if model.device.type == "cpu" and peak_bytes - 4 * model.n > _MOST_ACTIVATIONS:
         raise ModelError("a step of this model is bound by arithmetic on a CPU: nothing to gain from vmap")
     if any(isinstance(layer, torch.nn.RNNBase) for layer in model.module.modules()):
@@ -216,6 +218,7 @@ def _measure(
     trial = _with_steps(work, min(_TRIAL_STEPS, round(steps_per_party)))
     steps = rounds * cohort * steps_per_party
 
+    # Project the whole run's seconds from the time of one step, which is _time_executor's second result.
     loop = LoopExecutor(model, store, trial, LocalBuffers(model))
     loop_seconds, loop_threads = threads.fewest(
         lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
@@ -226,6 +229,7 @@ def _measure(
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
         return ExecutorChoice("loop", reason, loop_threads)
 
+    # The preparation is vmap's one-off tracing time. Infinity tells all ranks that vmap has failed here.
     preparation = math.inf
     problem = "the model cannot be batched on another rank"
     try:

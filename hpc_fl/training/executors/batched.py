@@ -102,6 +102,7 @@ class VmapExecutor:
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
+        # An attribute of the model has changed, so the traced steps are out of date.
         if (attributes := self._constants()) != self._traced_with:
             self._traced_with = attributes
             self._sgd = None
@@ -130,6 +131,10 @@ class VmapExecutor:
         round_: int,
         hook: StepHook | None,
     ) -> Trained:
+        """Train the parties ``ids`` together from ``received`` (B, n).
+
+        ``extents`` has each party's first row in ``store`` and its number of samples.
+        """
         starts, counts = extents
         parties = len(ids)
         device = received.device
@@ -137,6 +142,7 @@ class VmapExecutor:
         has_dropout = plan.rows.size and self._steps.draws(store.x, plan.rows.shape[2])
         keys = self._seed(ids, round_) if has_dropout else None
 
+        # Each width costs a trace, so only the first few group sizes get one of their own.
         if len(self._exact) < EXACT_WIDTHS:
             self._exact.add(parties)
         width = parties if parties in self._exact else padded_width(parties)
@@ -163,6 +169,7 @@ class VmapExecutor:
                 losses.add(group.step(batch))
             losses.add_up()
 
+        # Each party's mean loss over its steps, without the padding rows.
         steps = upload(torch.from_numpy(np.maximum(plan.steps, 1, dtype=np.float32)), device)
         loss = torch.div(losses.sums if parties == width else losses.sums[:parties], steps)
         samples = counts if self._labels_all_count else samples_of(store, self._work.loss, ids)

@@ -79,6 +79,8 @@ class Cocoa:
 
     def _solve(self, x: Tensor, wanted: Tensor) -> Tensor:
         """Solve (c I + s x x') step = wanted for the dual step, through a (features, features) system."""
+        # c = outputs / 2 and s = K / (l2 n). By the Woodbury identity, the solution is
+        # (wanted - s x (c I + s x'x)^-1 x' wanted) / c.
         scale = np.count_nonzero(self._sizes) / (self._l2 * int(self._sizes.sum()))
         half_outputs = self._outputs / 2
         inner = half_outputs * torch.eye(x.shape[1], dtype=x.dtype, device=x.device) + scale * (x.t() @ x)
@@ -89,6 +91,7 @@ class Cocoa:
         """Return the duality gap P(w) - D(alpha), which bounds the error. Every rank must call this."""
         weights = self._matrix(params)
         store = self._store.of(self._store.party_ids)
+        # Over the samples, add up the losses l_i, the dual terms -l_i*(-alpha_i), and alpha_i x_i.
         sums = torch.zeros(2, dtype=torch.float64, device=weights.device)
         moment = torch.zeros_like(weights)
         for party in store.party_ids:
@@ -104,6 +107,7 @@ class Cocoa:
         else:
             message = torch.from_numpy(self._secure_sum(message.numpy()))
 
+        # ``moment`` becomes the w of the dual variables, whose penalty D subtracts.
         primal, dual_value = (message[:2] / int(self._sizes.sum())).tolist()
         moment = message[2:] / (self._l2 * int(self._sizes.sum()))
         return float(primal - dual_value + self._l2 / 2 * (weights.square().sum().cpu() + moment @ moment))
@@ -117,6 +121,7 @@ class Cocoa:
         return rows, y.double().reshape(len(y), self._outputs)
 
     def _dual(self, party: int, like: Tensor) -> Tensor:
+        """Return the party's dual variables, which start as zeros in the shape of its targets ``like``."""
         state = self.optimizers.get(party)
         if state is None:
             return torch.zeros_like(like)

@@ -32,6 +32,8 @@ class Draw(NamedTuple):
 
 
 class _Interception(TorchDispatchMode):
+    """Replaces the random operations of dropout with the given masks; see :func:`given_masks`."""
+
     def __init__(self, masks: Sequence[Tensor] | None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._masks = masks
@@ -46,7 +48,7 @@ class _Interception(TorchDispatchMode):
             return args[0].copy_(self._next_mask(*args))
         if func is _aten.bernoulli.p:  # A copy, because dropout scales its mask in place.
             return self._next_mask(*args).to(args[0].dtype, copy=True)
-        if func is _aten.native_dropout.default and args[2] is not False:
+        if func is _aten.native_dropout.default and args[2] is not False:  # The arguments are (x, p, train).
             x = args[0]
             keep = 1 - args[1]
             mask = self._next_mask(x, keep).bool()
@@ -121,6 +123,7 @@ class GroupMasks:
     def _draw_by_hash(self, step: int, width: int) -> None:
         """Hash each pair of a party and an element, in four launches and one more for each mask."""
         bits = self._step_keys[:width, step, None] * _element_keys(self._padded, self._device)
+        # (width, elements of all masks). One shift and one multiplication mix the product's bits.
         bits.bitwise_xor_(bits >> 32).mul_(_MULTIPLIER)
         parts = bits.split_with_sizes([draw.shape.numel() for draw in self._padded], 1)
         for draw, mask, part in zip(self._padded, self._masks, parts, strict=True):

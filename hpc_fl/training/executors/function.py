@@ -84,6 +84,7 @@ class Batches:
         self._party = party
         self._before_step = before_step
         self._opened = opened
+        # A copy of the feed, so that asking for the plan does not touch the plans that a BatchFeed caches.
         self._length = int(replace(feed).plan(party).steps[0])
         self._passes = 0
         self.taken = 0
@@ -104,6 +105,7 @@ class Batches:
             activity.note_step(step, self._length)
             self.taken += 1
             batch = batch_of(step)
+            # A BatchFeed gives ([micro-batch, ...],), and a TensorFeed gives (x, y).
             yield batch[0][0].as_collated() if isinstance(feed, BatchFeed) else batch
 
 
@@ -162,6 +164,7 @@ class FunctionExecutor(LoopExecutor):
             # The state may hold views of the weights, which are about to be overwritten with the update.
             packed = pack_state(state) if state or party_id in buffers.function_state else None
             is_valid = not len(batches) or buffers.leave(party_id)
+            # A loss of NaN marks a party whose local state has become non-finite.
             loss = metrics.pop("loss", 0.0) if is_valid else nan
         finally:
             unrestored = self._untouched.restore()
@@ -186,8 +189,10 @@ class FunctionExecutor(LoopExecutor):
             with torch.enable_grad(), self._isolation.party(model.device):
                 metrics = _as_metrics(self._function(model.module, batches, context))
         finally:
+            # Undo any freezing or unfreezing by the function, and drop its gradients.
             for name, parameter in model.module.named_parameters():
-                parameter.requires_grad_(name not in self._frozen).grad = None
+                parameter.requires_grad_(name not in self._frozen)
+                parameter.grad = None
 
         after = dict(model.module.named_parameters())
         before = self._parameters

@@ -107,6 +107,7 @@ class PartySteps:
         """Return the dropout masks that one party's forward pass draws for ``size`` of the ``samples``."""
         if size not in self._draws:
             self._draws[size] = () if self._is_random is False else self._record_draws(samples, size)
+            # All batch sizes so far must have the same number of masks, with the same probabilities.
             if len({tuple(draw.keep for draw in draws) for draws in self._draws.values()}) > 1:
                 raise _refusal(_VARYING_DROPOUT)
         return self._draws[size]
@@ -198,6 +199,7 @@ class PartySteps:
     def _step(self, x: Tensor, *rest: Tensor) -> tuple[Tensor | None, ...]:
         """Return a group's loss terms and parameter gradients for one batch. This is the traced function."""
         names = [segment.name for segment in self._model.segments]
+        # ``rest`` is (*targets, *masks, *parameters), and is divided from its end.
         first_mask = -len(names) - len(self._draws.get(x.shape[1], ()))
         targets = rest[:first_mask]
         masks = rest[first_mask : -len(names)]
@@ -215,6 +217,8 @@ class PartySteps:
         ):
             outputs = vmap(outputs_of, randomness="different" if masks else "error")(leaves, x)
         self.ignored_channels_last |= layout.was_requested
+
+        # A loss with a closed form gives the outputs' gradient directly. Any other goes through autograd.
         if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
             return kept, *torch.autograd.grad(outputs, leaves, gradient, allow_unused=True)
@@ -271,6 +275,7 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     model.load(before + _NOISE * noise.to(model.device))
     tracers = iter((steps, PartySteps(model, loss)))  # A trace may hold the kernels that its settings chose.
     try:
+        # On a GPU, a failed comparison is repeated without TF32, and then takes the second tracer.
         if not agrees_despite_tf32(model.device, lambda: _matches_loop(model, loss, next(tracers), store)):
             or_masks = " or its dropout mask does" if steps.draws(store.x, _SAMPLES) else ""
             raise _refusal(
@@ -282,7 +287,9 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
 
 
 def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> bool:
-    # Three parties have the same real samples, and differ in their padding.
+    """Return whether a batched step has the loop's loss and gradient, whatever pads its batches."""
+    # Three parties have the same real samples. They are padded with other samples, with those samples
+    # enlarged, and with copies of the first sample.
     rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
@@ -308,6 +315,7 @@ def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyS
     expected = _reference_step(model, loss, store.x[real], store.y[real], unpadded_masks)
     kept, gradients = steps.gradients(views, x, (*targets, *masks))
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
+    # (3, 1 + trainable): each party's loss, followed by its gradient.
     actual = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
     padding_error = (actual - actual[0]).abs().max()
     executor_error = (actual - expected).abs().max()

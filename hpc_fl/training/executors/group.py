@@ -63,6 +63,8 @@ class GroupBatches:
         rows, weights = _padded(first_rows, plan, width)
         device = store.x.device
         batch_size = rows.shape[2]
+
+        # The targets of all steps are gathered now. The inputs, which are larger, are gathered step by step.
         indices = upload(torch.from_numpy(rows.reshape(-1)), device)
         y = store.y.index_select(0, indices).view(*rows.shape, *store.y.shape[1:])
         self._targets = steps.targets(y, upload(torch.from_numpy(weights), device))
@@ -79,6 +81,7 @@ class GroupBatches:
         return batch._replace(targets=(*batch.targets, *self._masks.draw(step, batch.width)))
 
     def _gather(self, step: int) -> Batch:
+        """Gather a step's samples. Once enough parties have finished, only the first rows are included."""
         active = self._active[step]
         width = padded_width(active)
         if width >= self._width:
@@ -118,6 +121,7 @@ def padded_width(parties: int) -> int:
     width = 1
     while width < parties:
         is_power_of_two = width & (width - 1) == 0 and width > 1
+        # A power of two grows by a half, and any other width by a third, rounded up.
         width = width * 3 // 2 if is_power_of_two else -(-width * 4 // 3)
     return width
 
@@ -226,6 +230,7 @@ class RowGroup:
         self._optimizer = self.work.optimizer.make([leaf], self._lr)
         if old is not None:
             for state in list(old.state.values()):
+                # State for each element, such as momentum, is cut to the rows. A step count is kept whole.
                 self._optimizer.state[leaf] = {
                     key: item[: self.width] if isinstance(item, Tensor) and item.dim() == leaf.dim() else item
                     for key, item in state.items()
@@ -251,6 +256,7 @@ class RowGroup:
             # Momentum and weight decay must not move finished rows, nor an unused parameter unless the hook
             # gave it a gradient. The device decides that, so the host does not wait for the answer.
             parts = zip(self.model.segments, gradients, strict=True)
+            # For each unused parameter: its values, a copy of them, and whether it has a gradient now.
             unused = [
                 (segment.of(self.values), segment.of(self.values).clone(), segment.of(grads).any())
                 for segment, gradient in parts

@@ -46,6 +46,7 @@ class HogwildExecutor(LoopExecutor):
         lock = Lock()
         pending = ((batch_of(step), work.optimizer.learning_rate(round_, step)) for step in steps)
 
+        # A hook takes rows (1, shared) of the parameters that the parties share.
         ids = (party_id,)
         shared = slice(model.shared)
         params = model.params[shared].unsqueeze(0)
@@ -60,6 +61,7 @@ class HogwildExecutor(LoopExecutor):
                 return next(pending, None)
 
         def take_steps(_: int) -> Tensor:
+            """Take steps on one thread until no batch is left, and return the sum (1,) of their losses."""
             if stream is not None:  # A new thread starts on the default stream of GPU 0.
                 torch.cuda.set_stream(stream)
             total = torch.zeros(1, dtype=torch.float64, device=model.device)
@@ -83,6 +85,7 @@ class HogwildExecutor(LoopExecutor):
         if hook is not None:
             hook.end(ids, params, start)
 
+        # leave() saves the party's local state, and tells whether that has stayed finite.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)
@@ -98,6 +101,7 @@ class HogwildExecutor(LoopExecutor):
         loss = self._work.loss
         if not self._batched:
             return batch_loss(loss, model(samples[0]), samples[1])
+        # The samples are a tuple of one list, which holds one micro-batch.
         ((batch,),) = samples
         if isinstance(loss, OwnLoss) and not loss_weight(model.call, loss, batch):
             return None

@@ -148,8 +148,9 @@ def _wrap(owner: Any, name: str, replacement: Callable[..., Any], *, for_framewo
     """
     with _lock:
         attribute = vars(owner)[name]
+        # The plain function behind a property or a static method.
         original = getattr(attribute, "fget", None) or getattr(attribute, "__func__", attribute)
-        if hasattr(original, "isolates_party"):
+        if hasattr(original, "isolates_party"):  # It is wrapped already.
             return
 
         @wraps(original)
@@ -187,6 +188,7 @@ def _refuse_ddp(initialise: Callable[..., None], _: torch.device, *arguments: An
 def _start_accelerate_alone(
     initialise: Callable[..., None], device: torch.device, state: Any, cpu: bool = False, **keywords: Any
 ) -> None:
+    """Initialise Accelerate's state with the launcher's variables hidden, and on the party's device."""
     with _lock:
         hidden = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
         try:

@@ -112,6 +112,7 @@ class LoopExecutor:
         model = self._model
         work = self._work
         round_ = feed.round_
+        # A later part of a round gets a seed of its own, so that it does not repeat the first part's draws.
         part_key = [self.part.start] if self.part.start else []
         seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part_key), model.devices)
         plan = feed.plan(party_id)
@@ -133,7 +134,8 @@ class LoopExecutor:
             loss_sum += take_step(stepper, step)
 
         model.require_joined()  # The forward pass may have assigned to a parameter's .data.
-        # A party without samples has not trained, and is not in the mean of those that have.
+        # leave() saves the party's local state, and tells whether that has stayed finite. A party without
+        # samples has not trained, so it saves none and is not in the mean of those that have.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         if keeps_optimizer:
@@ -182,6 +184,7 @@ def _is_finite(values: Tensor) -> Tensor:
 
 
 def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor:
+    """Add the gradient of a batch's mean loss to ``.grad``, in micro-batches if asked; return that loss."""
     parts = max(1, min(work.accumulate, y.shape[0] // work.steps.smallest))
     if parts == 1:
         loss = batch_loss(work.loss, model(x), y)
@@ -199,7 +202,11 @@ def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor
 
 @dataclass(eq=False)
 class LocalStepper:
-    """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass."""
+    """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass.
+
+    ``optimizer_state`` is the party's state from earlier steps, and is emptied as it is loaded. ``taken``
+    counts the party's steps in this round, for the learning-rate schedule.
+    """
 
     model: FlatModel
     work: LocalWork
@@ -331,6 +338,7 @@ class LocalStepper:
         if self.hook is not None:
             self.hook.end((self.party,), self._row(self.model.params), self._row(self.received))
         values = self.model.values
+        # If the party received the model's own buffer, the caller subtracts the start.
         if self.received is not values:
             values.sub_(self.received)
         if self.work.gradient_only:

@@ -113,7 +113,14 @@ def _hoist_views(graph: fx.GraphModule, parameters: Sequence[fx.Node]) -> dict[f
 def _update_in_place(
     graph: fx.GraphModule, own: Sequence[fx.Node], changing: Sequence[fx.Node], parameters: Sequence[Tensor]
 ) -> None:
-    """Replace the gradient outputs with in-place SGD updates. ``changing`` inputs alias the parameters."""
+    """Replace the gradient outputs with in-place SGD updates.
+
+    Args:
+        graph: The step, whose first input is -lr and whose outputs are (kept, *gradients).
+        own: The placeholders of the parameters.
+        changing: The inputs that the updates change: the parameters and their views.
+        parameters: An example tensor for each parameter.
+    """
     nodes = graph.graph
     minus_lr = next(iter(nodes.nodes))
     output = next(iter(reversed(nodes.nodes)))
@@ -130,6 +137,7 @@ def _update_in_place(
             for _, grad, _ in moved
         ]
         for (placeholder, _, example), grad in zip(moved, grads, strict=True):
+            # parameter += -lr * grad. If grad is a product A B, one baddbmm_ computes and adds it.
             can_fuse = grads.count(grad) == 1 and example.is_contiguous()
             factors = _fusable_factors(grad, changing) if can_fuse else None
             update = _aten.add_.Tensor if factors is None else _aten.baddbmm_.default
@@ -193,6 +201,7 @@ def _identity_source(node: fx.Node) -> fx.Node | None:
         return source
     if node.target is _aten.mul.Scalar and node.args[1] == 1:
         return source
+    # Two transposes in a row cancel.
     inner = _transposed(node)
     return None if inner is None else _transposed(inner)
 

@@ -45,6 +45,7 @@ class WholeGradients(StepHook):
             seen = self._seen[party]
             size = self._work.steps.batch_size or samples
             remaining = samples - seen
+            # A remainder of fewer than ``smallest`` samples has joined the last batch.
             in_batch = remaining if remaining < size + self._work.steps.smallest else size
             self._seen[party] = seen + in_batch
             total = self._sums.setdefault(party, torch.zeros_like(row))

@@ -121,6 +121,8 @@ class CrossEntropy(Loss):
 
     def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
         if targets.dim() > weights.dim():
+            # A sample has several positions. Spread the batch's total weight over those that are not
+            # ignored. An ignored position gets the weight 0, and any valid label.
             counted = targets != IGNORED
             shares = weights * _mean_over_positions(counted.to(weights.dtype), weights.dim())
             total_share = shares.sum(-1, keepdim=True).clamp(min=_SMALLEST_SHARE)
@@ -133,6 +135,7 @@ class CrossEntropy(Loss):
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
         index, weight, minus_weight = prepared
         log_p = torch.log_softmax(outputs, -1)
+        # The gradient is weight * (softmax - one_hot(target)).
         return log_p, log_p.exp().mul_(weight).scatter_add_(-1, index, minus_weight)
 
     def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
@@ -167,6 +170,7 @@ class BalancedCrossEntropy(CrossEntropy):
     """
 
     def __init__(self, counts: Tensor) -> None:
+        # A class's weight is samples / (classes * its samples), so that the mean weight of a sample is 1.
         present = counts > 0
         self._weights = torch.where(
             present, counts.sum() / (present.sum() * counts.clamp(min=1)), 0.0

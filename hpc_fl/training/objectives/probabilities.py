@@ -61,6 +61,7 @@ class _Watch(TorchFunctionMode):
 def with_probabilities(trial: TrialResult, module: nn.Module, batch: Batch) -> TrialResult:
     """Return ``trial`` with the modes in which the module returns probabilities. The module is unchanged."""
     modes = {layer: layer.training for layer in module.modules()}
+    # Training mode is tried only if evaluation mode gives probabilities.
     for mode in ("eval", "train"):
         watch = _Watch(_ACTIVATIONS)
         with preserved_buffers(module), eager_trial(), watch:

@@ -3,6 +3,8 @@
 Nothing here knows a model library. The parameters of ``forward`` suggest how to pass the inputs and the
 labels, and the loss's response to chosen labels shows whether they are shifted and how they are weighted.
 
+A *convention* is a :class:`ModelCall`: one way to pass a batch to the module and to read its result.
+
 If the loss is a mean over labels or samples, batches are weighted by that number, so that accumulated batches
 equal one large batch. Otherwise the reported loss depends on the batches.
 
@@ -78,6 +80,7 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
         lazy = any(map(is_lazy, module.buffers()))  # Such buffers have no values to preserve yet.
         with nullcontext() if lazy else preserved_buffers(module):
             call = _first_working(module, batch, candidates)
+            # A detector returns its loss only in training mode.
             if isinstance(batch.inputs, Labelled) and not call.own_loss:
                 in_training = [replace(candidate, trains_for_loss=True) for candidate in candidates]
                 training_call = _first_working(module, batch, in_training)
@@ -144,6 +147,8 @@ def _ways_to_pass_inputs(parameters: Sequence[Parameter], batch: Batch) -> Itera
         return
     names = {parameter.name for parameter in parameters if parameter.kind in _NAMED}
     non_tensors = frozenset(name for name, value in inputs.items() if not isinstance(value, Tensor))
+
+    # In order: all entries as keywords, only some of them, the only tensor by position, the whole dictionary.
     if _takes_any_keyword(parameters):
         yield PLAIN_CALL, 0
         yield ModelCall(dropped=non_tensors - names), 0
@@ -169,6 +174,7 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
         if parameter.kind in _NAMED and parameter.name not in given
     }
     required = [name for name, parameter in free.items() if parameter.default is Parameter.empty]
+    # Prefer a usual name for labels, then the only argument that is still required, then ``**kwargs``.
     known = next((name for name in (batch.target_key, *TARGET_KEYS) if name in free), None)
     if known is None and taken and len(required) == 1:
         return required[0]
@@ -177,6 +183,7 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
 
 def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCall]) -> ModelCall:
     """Return the first convention that works. The targets are passed only for a loss, or if they must be."""
+    # A module that maps x to a tensor other than a scalar needs no more trials.
     if isinstance(batch.inputs, Tensor) and batch.targets is not None:
         with suppress(Exception):
             returned = PLAIN_CALL(module, batch.inputs.clone())
@@ -214,6 +221,7 @@ def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> Mode
 
 
 def _broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> str | None:
+    """Describe how the call broadcasts the targets across the samples, or return None if it does not."""
     assert batch.targets is not None
     watch = BroadcastWatch(batch.targets)
     with watch:
@@ -253,6 +261,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
         raised = attempt(module, call, batch).logits
     if raised is None:
         return False
+    # Class 0 stands out from the mean change only along the dimension that really holds the classes.
     change = (raised - logits).float()
     effect_if_first, effect_if_last = (
         float((change.select(dim, 0).mean() - change.mean()).abs()) for dim in (1, -1)
@@ -300,6 +309,7 @@ def _output(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
     except RuntimeError as error:
         if call.differentiates or not lacks_gradients(error):
             raise
+    # The forward pass itself needs gradients, so try again with them.
     return _output(module, replace(call, differentiates=True), batch)
 
 
@@ -334,6 +344,7 @@ class _LossProbe:
         call = self._call
         targets = self._batch.targets
         if targets is None or call.label_key is None:
+            # The weights are the numbers of samples in the two parts that _is_mean compares.
             return replace(call, additive=self._is_mean(targets, [1, len(self._batch) - 1]))
         call = replace(call, task=self._task(targets))
         if call.task == "cross_entropy" and (logits := self._output.logits) is not None:
@@ -409,6 +420,7 @@ class _LossProbe:
         if not self._has_sample_rows and self._is_mean_of_labels(call, targets):
             return replace(call, per_label=True)
 
+        # Leave the first sample two labels, so that a mean over labels differs from a mean over samples.
         uneven = targets.clone()
         if targets.dim() > 1:
             uneven[0].view(-1)[2:] = IGNORED

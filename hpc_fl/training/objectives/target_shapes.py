@@ -111,6 +111,7 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
             _refuse_broadcast(_problem(as_stored, outputs, targets))
             return loss
 
+        # Keep the shape that the user gave if it works. Otherwise take the other one, if that works.
         forms = {False: as_stored, True: as_flat}
         problem = _problem(forms[flat], outputs, targets)
         if problem is None and not (flat and _mixes_samples(as_flat, outputs)):
@@ -189,6 +190,7 @@ def _problem(function: Compare, outputs: Tensor, targets: Tensor) -> _Problem | 
         except Exception as error:  # The user's code may raise anything.
             failure = _Problem(f"it fails ({str(error).partition(chr(10))[0]})")
         broadcasts.append(watch.found)
+    # A broadcast counts only if it shows at every size.
     return _Problem(str(broadcasts[-1]), broadcasts=True) if all(broadcasts) else failure
 
 
