@@ -1,5 +1,8 @@
 """The memory in which the engine's buckets work, given the buffers that DDP hands over.
 
+The *engine* is :mod:`hpc_fl.optimizers.buckets`, which compresses and reduces float32 buckets of its own. A
+bucket is the *twin* of one of DDP's if both have the same parameters in the same order.
+
 ==========  ======================================================  ==========================================
 the bucket  if                                                      its cost
 ==========  ======================================================  ==========================================
@@ -60,6 +63,7 @@ class BucketMemory:
         parameters, buffer = received
         self._views |= views_of(buffer, parameters)
         for bucket in {self._queue.bucket_of[param] for param in parameters}:
+            # Forget the memory that the bucket has used so far.
             self._twins = {address: twin for address, twin in self._twins.items() if twin is not bucket}
             was_shared = bucket in self._borrowing or self.staged.pop(bucket, None) is not None
             self._borrowing.discard(bucket)
@@ -72,10 +76,13 @@ class BucketMemory:
                 self.staged[bucket] = buffer
                 bucket.work_in(self._slot(bucket))
             else:
-                # A released bucket has no elements, and no views even if it needs no elements.
+                # The bucket needs memory of its own if it has shared some until now, or has been released.
+                # A released bucket lacks its views too, so even one with no elements must be set up again.
                 if was_shared or not len(bucket.flat):
                     bucket.work_in(bucket.flat.new_empty(bucket.n))
                 continue
+
+            # The buffer now has a twin, so fill() takes its short path.
             self._twins[buffer.data_ptr()] = bucket
             yield from self.fill(received, joined=joined)
             return
@@ -87,6 +94,7 @@ class BucketMemory:
                 yield bucket
 
     def _slot(self, bucket: Bucket) -> Tensor:
+        """Return a staged bucket's float32 memory, which it shares with every third bucket."""
         slot_number = bucket.number % IN_FLIGHT
         key = bucket.flat.device, slot_number
         if key not in self._slots:

@@ -96,7 +96,8 @@ class Checkpoint:
     @property
     def identity(self) -> str:
         """A short text that is equal for the ranks' parts of one checkpoint."""
-        # A rank that has joined from the start has not learnt which rounding the optimiser needs.
+        # The rounding is ignored: a rank that never had a batch under DDP's join() has seen no optimiser
+        # step, and so has not learnt which rounding the optimiser needs.
         codec = self.codec.replace("adaptive", "nearest")
         digest = blake2b(json.dumps([codec, self.buckets]).encode(), digest_size=4).hexdigest()
         return f"step {self.steps} of {self.world_size} ranks ({digest})"
@@ -141,6 +142,7 @@ class Checkpoint:
             )
         require_intact("ddp.compress", self._misfits(parameters))
 
+        # The saved ranks whose residuals this rank should get, and those that the state really has.
         wanted = range(rank, self.world_size, job.world_size)
         held = sorted(saved_rank for saved_rank, tensors in self.ranks.items() if tensors)
         # Without any residuals, only the job's own codec shows that the state should have some.
@@ -165,6 +167,7 @@ class Checkpoint:
         return replace(self, ranks=ranks)
 
     def _misfits(self, parameters: Mapping[str, Tensor]) -> Iterator[str]:
+        """Yield a description of each bucket or tensor that does not fit the job's ``parameters``."""
         yield from layout_faults(self.buckets, parameters, complete=True)
         layout = [[parameters[name] for name in names] for names in self.buckets]
         yield from bucket_faults(self.shared, layout, "shared: ")
@@ -176,15 +179,18 @@ class Checkpoint:
         shared = substate(self.shared, str(bucket.number))
         rank_states = [substate(state, str(bucket.number)) for state in self.ranks.values()]
         bucket.restore(substate(shared, "carry") if reduction.feedback else {})
+        # In an equal job, each rank continues exactly from its own state.
         if (world_size, codec) == (self.world_size, self.codec):
             reduction.restore(shared | (rank_states[0] if rank_states else {}))
             return
 
-        factor = world_size / self.world_size  # It keeps the mean over the ranks.
+        # In another job, a rank takes over several ranks' residuals, or none. The factor keeps their mean.
+        factor = world_size / self.world_size
         residuals = [{RESIDUAL: residual * factor} for residual in self.residuals_of(bucket.number)]
         if self.has_mean:
             residuals.append({RESIDUAL: shared.pop(RESIDUAL)})
-        # Given several states, a reduction resets what depends on the job. Every rank must get that result.
+        # Given several states, a reduction resets what depends on the job. The empty state makes them
+        # several on every rank, also on one that has got no residuals.
         reduction.restore(shared if codec == self.codec else {}, {}, *residuals)
 
 

@@ -48,7 +48,7 @@ def resolve_codec(given: CodecLike, n: int) -> Codec | None:
 def _from_section(options: dict[str, Any]) -> Codec:
     """Build a built-in codec from the keys of a configuration's ``exchange.codec`` section.
 
-    Sparsifiers get the usual defaults. 1-bit keeps the one scale per piece with which it was released here.
+    Sparsifiers get the usual defaults. 1-bit has one scale per piece, as in earlier releases of ``compress``.
     """
     name = options.get("name")
     if name not in NAMES:

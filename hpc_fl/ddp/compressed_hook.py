@@ -5,6 +5,11 @@ engine has its own layout, which is fixed in the first step and stored in checkp
 to equal DDP's final one, and a float32 bucket that does is reduced in DDP's buffer without a copy. That
 buffer holds the new residual until all buckets are known to be finite, so a rollback needs no copy. The
 quantisers of :class:`Method` skip even that: their residuals are updated in place, and zeroed by a rollback.
+
+The *engine* is :mod:`hpc_fl.optimizers.buckets`. A :class:`Method` is a codec with its corrections, as a
+ratio selects it. A bucket's *kinds* say for each parameter whether its gradient is dense, sparse or missing.
+Its *carry* is what the codec has decoded for parameters without any gradient, which is added to their next
+one. A rank has *joined* if it has run out of batches under DDP's ``join()``.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -105,6 +110,7 @@ class CompressedHook(Hook):
         used: dict[nn.Parameter, None] = {}
         self._used = used
         """The parameters that autograd has reached since the last step, in order."""
+        # The dictionary serves as an ordered set, to which setdefault adds a parameter.
         self._handles = replica.on_gradient(used.setdefault)
         self._kinds: list[tuple[str, ...]] = []
         """The ranks' kinds of gradients in the last exchange, for each bucket."""
@@ -169,6 +175,7 @@ class CompressedHook(Hook):
 
         self._reductions.settle()
         self._reductions.overflowed = False
+        # An optimiser that has stepped since the last exchange may have changed the method's rounding.
         if (
             self.method
             and self._queue.laid_out
@@ -190,6 +197,7 @@ class CompressedHook(Hook):
         if (device := bucket.buffer.device) not in self._scales:
             self._scales[device] = self._read_scale(device)
 
+        # The layout needs the order of all gradients, so the first step sends nothing before its last bucket.
         is_first = not self._queue.laid_out or self._pending is not None
         try:
             if not is_first:
@@ -219,6 +227,7 @@ class CompressedHook(Hook):
             self._restore(loaded)
             return
 
+        # Predict DDP's final buckets from the order in which the gradients have arrived.
         parameters = list(self.replica.names)
         index = {parameter: number for number, parameter in enumerate(parameters)}
         order = agree_on_order(self.transport, [index[param] for param in self._used], len(parameters))
@@ -229,12 +238,14 @@ class CompressedHook(Hook):
         return [[by_name[name] for name in names] for names in checkpoint.buckets]
 
     def _install(self, layout: Layout) -> None:
+        """Create the engine's buckets for ``layout``, each with a new reduction."""
         buckets = [Bucket(number, params, torch.float32, factor=1.0) for number, params in enumerate(layout)]
         self._queue.lay_out(buckets)
         self._reductions.method = self.method
         self._reductions.lay_out(self._queue.laid_out)
         self._memory.reset(may_stage=self._reductions.disposable)
         for bucket in self._queue.laid_out:
+            # Only error feedback needs a carry, and then every rank takes all of it.
             bucket.share = float(self._reductions.of(bucket).feedback)
 
     def _fill(self, received: DDPBucket) -> None:
@@ -243,6 +254,7 @@ class CompressedHook(Hook):
             self._queue.mark_full(bucket)
 
     def _send(self, bucket: Bucket) -> BucketWait:
+        """Start a full bucket's exchange. The queue calls this for the buckets in order."""
         if bucket.number == 0:
             self._reductions.begin(self._weight, self.steps, [lost.number for lost in self._discarded])
 
@@ -252,7 +264,9 @@ class CompressedHook(Hook):
             phases = within(partial(self._streams.on, device), phases)
         with self._streams.after_current(device):
             self._pipeline.add(phases)
-        return tuple  # The pipeline waits, and the kinds are gathered once for all buckets.
+        # The queue expects a function that waits for the bucket and returns its kinds. _conclude does both
+        # for all buckets at once, so tuple() stands in as a function that returns nothing.
+        return tuple
 
     def _exchange(self, bucket: Bucket) -> Phases[None]:
         """Unscale a full bucket and reduce it. A staged bucket's result goes back to DDP's buffer at once."""
@@ -282,6 +296,8 @@ class CompressedHook(Hook):
             self._pipeline.drain()
         self._streams.join()
 
+        # An interrupted pass is rolled back like an overflow. Each rank sends a note such as "11,12s": the
+        # kinds of each bucket, followed by its flags. Only the distinct notes matter.
         self._reductions.overflowed |= self.abandoned
         own_note = _SEPARATOR.join(bucket.kinds for bucket in buckets)
         if self.abandoned:
@@ -336,9 +352,11 @@ class CompressedHook(Hook):
         scale = self._scale_of(bucket)
         staged = self._memory.staged.get(bucket)
         borrows = self._memory.borrows(bucket)
+        # If every parameter has a gradient on this rank and nothing is carried, none needs special care.
         is_complete = (
             NONE not in bucket.kinds and len(self._used) == len(self.replica.names) and not bucket.carry
         )
+        # A staged bucket's result is in DDP's buffer already, and its own memory may have been reused.
         if staged is not None and not is_complete:
             bucket.flat.copy_(staged).mul_(1 if scale is None else 1 / scale)
         elif staged is not None:
@@ -363,7 +381,7 @@ class CompressedHook(Hook):
             parameter
             for bucket, kinds_by_rank in zip(self._queue.laid_out, self._kinds, strict=True)
             for parameter, *kinds in zip(bucket.parameters, *kinds_by_rank, strict=True)
-            if min(kinds) == NONE
+            if min(kinds) == NONE  # NONE is the largest kind, so no rank has a gradient.
         }
 
     def _share_on_link(self) -> float:
@@ -390,6 +408,7 @@ class CompressedHook(Hook):
         self._reductions.settle()
         has_begun = checkpoint.steps > 0 and checkpoint.codec == repr(self._codec)
         self._guard.restore(self._codec, checkpoint.shared if self._compensates else {}, has_begun=has_begun)
+        # The residuals are restored now if the buckets exist and fit, and otherwise in the next step.
         self._pending = checkpoint
         self._discards.forget()
         fits = self._reductions.method == self.method and checkpoint.buckets in ([], self._names())

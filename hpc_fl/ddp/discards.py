@@ -81,6 +81,7 @@ class DiscardDetector:
         self._unapplied |= {param: param._version for param in exchanged}
         self._exchanging = False
         self._exchanges += 1
+        # Samples of the weights are needed only to notice updates by hand that leave the versions unchanged.
         self._samples = [] if self._optimizers or self._versions_show_steps else self._sample()
         if self._unapplied and torch._C._current_graph_task_id() >= 0:
             # DDP writes the gradients in a callback that it has yet to queue. The second one follows that.
@@ -109,7 +110,7 @@ class DiscardDetector:
         # A GradScaler calls a fused optimiser also after an overflow, which may be another module's.
         if (overflow := getattr(optimizer, "found_inf", None)) is not None:
             trainable = sum(param.requires_grad for param in parameters_of(optimizer))
-            if trainable > len(parameters) and overflow:
+            if trainable > len(parameters) and overflow:  # The step was skipped, so nothing is applied.
                 return
         for parameter in parameters:
             self._unapplied.pop(parameter, None)
@@ -146,6 +147,7 @@ class DiscardDetector:
 
     def _are_kept(self, parameters: list[nn.Parameter], *, wait: bool) -> bool:
         """Return whether a gradient is still there. A GPU is read only after an edit, and with ``wait``."""
+        # The smallest come first, because one non-zero gradient decides.
         for parameter in sorted(parameters, key=torch.numel):
             if (gradient := parameter.grad) is None:
                 continue
@@ -155,7 +157,10 @@ class DiscardDetector:
         return False
 
     def _settle(self, parameters: list[nn.Parameter], *, by_hand: bool) -> None:
-        """Record cleared gradients as discarded, unless they have changed the parameters."""
+        """Record cleared gradients as discarded, unless they have changed the parameters.
+
+        ``by_hand`` says that no torch optimiser is known, so the script may be updating the weights itself.
+        """
         updated = any(param._version != self._unapplied[param] for param in parameters)
         self._drop(parameters)
         if by_hand:

@@ -24,6 +24,7 @@ _SIGNATURES: Final = (("format", "buckets", "world_size"), ("mesh", "summary"))
 
 def states_being_loaded() -> list[Saved] | None:
     """Return the compression states under the key that ``dcp.load`` is loading, or None outside that call."""
+    # Search the call stack for the frame of dcp.load.
     loader = sys.modules.get("torch.distributed.checkpoint.state_dict_loader")
     frame = inspect.currentframe()
     code = loader and inspect.unwrap(loader.load).__code__
@@ -39,6 +40,7 @@ def states_being_loaded() -> list[Saved] | None:
     if not metadata.planner_data:  # The script's planner has not flattened the dictionaries.
         return None
 
+    # The saved entries under the key that is being loaded, by their paths in the nested dictionaries.
     entries = {
         path: metadata.state_dict_metadata[name]
         for name, path in metadata.planner_data.items()
@@ -65,6 +67,7 @@ def template_of(states: list[Saved], names: Collection[str], rank: int, ranks: i
     fitting = (state for state in states if {path[1] for path in state if path[0] == "shapes"} == set(names))
     template: dict[str, Any] = {"shapes": {}, "shared": {}, "ranks": {}}
     for (*parents, name), metadata in next(fitting, states[0]).items():
+        # The paths ranks/R/... and entries/R belong to the saved rank R, which goes to rank R mod ``ranks``.
         if parents[:1] == ["ranks"]:
             owner = parents[1]
         elif parents == ["entries"]:
@@ -74,6 +77,7 @@ def template_of(states: list[Saved], names: Collection[str], rank: int, ranks: i
         if owner != "shared" and int(owner) % ranks != rank:
             continue
 
+        # Create the nested dictionaries. DCP has turned the ranks' integer keys into strings.
         place: dict[Any, Any] = template
         for depth, parent in enumerate(parents):
             is_rank_number = depth == 1 and parents[0] == "ranks"

@@ -119,6 +119,7 @@ def compress(
     compensates = delay_compensation is not False
     create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, route, compensates=compensates)
 
+    # An FSDP2 model gets a reducer of ours in place of its allreduce. DDP takes a communication hook.
     if isinstance(model, nn.Module) and fsdp_units(model):
         shard = ShardedReplica(model, replicas)
         takeover = Takeover(shard)
@@ -159,11 +160,13 @@ def _create_hook(
     method = None if ratio is None else Method.within(ratio)
     optimizers = resolve_optimizers(optimizer, replica.names) if method and method.corrects else []
     chosen = method.codec if method else resolve_codec(codec, sum(param.numel() for param in replica.names))
-    if chosen is not None and (
-        names := [name for param, name in replica.names.items() if param.is_complex()]
-    ):
-        raise ModelError(f"ddp.compress: codecs need real gradients, but {few(names)} is complex. Pass None.")
-    route.arguments(chosen)
+    if chosen is not None:
+        names = [name for param, name in replica.names.items() if param.is_complex()]
+        if names:
+            raise ModelError(
+                f"ddp.compress: codecs need real gradients, but {few(names)} is complex. Pass None."
+            )
+    route.arguments(chosen)  # This only validates the levels and the scheme.
     if chosen is None and route.levels == 2:
         raise CodecError(
             "ddp.compress: levels=2 needs a codec or optimizer=. Leave it out for DDP's own sum."

@@ -61,6 +61,7 @@ def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: fl
     message = np.frombuffer(b"" if is_root else own, np.uint8)
     lengths = allgather_integers(transport, len(message))[:, 0]
 
+    # Gather the messages piece by piece, with an all-to-all in which every rank sends to rank 0 alone.
     piece_bytes = max(1, _AT_ONCE // size)
     messages = [bytearray() for _ in range(size)]
     for start in range(0, lengths.max(), piece_bytes):
@@ -72,6 +73,7 @@ def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: fl
         for whole, part in zip(messages, np.split(received, np.cumsum(counts)[:-1]), strict=True):
             whole.extend(part.data)
 
+    # Popping frees each message once it has been used.
     while messages:
         if rank_message := messages.pop(0):
             yield bytes(rank_message)
@@ -86,7 +88,7 @@ def _wait_for_all(transport: GroupTransport, timeout: float) -> None:
         return
 
     def has_arrived(key: str) -> bool:
-        return bool(store.add(key, 0))
+        return bool(store.add(key, 0))  # Adding 0 reads the counter, and does not block if it is missing.
 
     for rank, key in keys.items():
         try:
@@ -96,5 +98,5 @@ def _wait_for_all(transport: GroupTransport, timeout: float) -> None:
                 f"state_dict(gather=True): rank {rank} did not call it within {timeout} s. Every rank must "
                 "call it, so move the call out of `if rank == 0`, or raise the timeout."
             ) from None
-    for key in keys.values():
+    for key in keys.values():  # Reset the counters for the next gather.
         store.add(key, -1)

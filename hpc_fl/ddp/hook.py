@@ -36,6 +36,8 @@ class Replicated(Protocol):
     Attributes:
         names: The name of each parameter whose gradient is exchanged.
         remedy: A sentence that says how to continue after a failed exchange.
+        has_joined: Whether this rank has run out of batches under DDP's ``join()``.
+        counts_joined_ranks: Whether the mean also divides by such ranks.
     """
 
     names: dict[nn.Parameter, str]
@@ -106,6 +108,8 @@ class Hook(ABC):
     def run(self, received: DDPBucket) -> Future[Tensor]:
         """Start to average a bucket in place."""
         parameters = received.parameters
+        # ``_missing`` counts the parameters that this step has yet to get. If a bucket comes again before
+        # that is 0, a new backward pass has begun.
         if self._missing and parameters[0] in self._arrived:
             # The ranks may have stopped at different buckets, so any further collective could hang.
             self._refusal = self._refusal or "after an interrupted backward pass"

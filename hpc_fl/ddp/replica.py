@@ -90,6 +90,7 @@ class Replica:
 
     def shapes(self) -> dict[str, list[object]]:
         """Return each parameter's shape by name, followed by its strides if it is not contiguous."""
+        # The first element of layout_of() is the dtype.
         return {name: list(layout_of(parameter)[1:]) for parameter, name in self.names.items()}
 
     def final_layout(self, order: Sequence[nn.Parameter]) -> Layout:
@@ -100,6 +101,7 @@ class Replica:
         if not self._rebuilds:
             return self._layout
 
+        # DDP fills separate buckets for each dtype and device, and sends each when its last gradient arrives.
         max_bytes = self._ddp.bucket_bytes_cap
         first_bytes = _DEFAULT_FIRST_BUCKET_BYTES if self._ddp.bucket_bytes_cap_default else max_bytes
         kinds: dict[object, list[list[nn.Parameter]]] = {}

@@ -118,6 +118,7 @@ class CompressionState:
         if residuals != "all" and not (residuals == "mean" and gather):
             raise ConfigError(f'residuals: got {residuals!r}, expected "all", or "mean" with gather=True')
 
+        # dcp.load calls this method to learn which entries to read. Outside it, ``loading`` is None.
         loading = states_being_loaded()
         if loading == []:
             return {ABSENT: {}}
@@ -169,6 +170,7 @@ class CompressionState:
         self._load(Checkpoint.from_dicts(states))
 
     def _load(self, saved: Checkpoint) -> None:
+        """Continue from ``saved``, with its method if that fits. All checks precede the first change."""
         hook = self._hook
         method, optimizers = self._method_for(saved)
         codec = method.codec if method else self.codec
@@ -190,8 +192,9 @@ class CompressionState:
         if self._ratio is None:
             return None, []
         method = Method.resumed(saved.method or saved.codec, self._ratio)
+        # If the state has this method's codec but with evenly spaced levels, the script named that codec.
         if saved.codec == repr(method.evenly_spaced().codec) != repr(method.codec):
-            method = replace(method.evenly_spaced(), follows_optimizer=False)  # The script named that codec.
+            method = replace(method.evenly_spaced(), follows_optimizer=False)
 
         if method.corrects and method != self._hook.method:
             try:
@@ -205,6 +208,7 @@ class CompressionState:
         return method.for_optimizer(self._optimizer), []
 
     def _empty(self) -> Checkpoint:
+        """Return a checkpoint that describes this job and step, without any tensors."""
         hook = self._hook
         status = hook.codec_corrections.status if isinstance(hook, CompressedHook) else UNCORRECTED
         shapes = hook.replica.shapes()

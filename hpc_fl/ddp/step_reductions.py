@@ -9,6 +9,10 @@
 
 The first wait is for the other ranks but not for the queued kernels, and the second is for the GPU. A wait
 takes three messages if the ranks differ in their unused parameters or discarded gradients.
+
+A *prepared* exchange has its buffers and kernel arguments made once, so that a step only launches it.
+Residuals are *disposable* if a rollback may zero them instead of restoring them. *Damping* shrinks the
+residuals of a coarse codec, guided by the norms of the gradients and by a *sketch*, a small summary of them.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -77,7 +81,7 @@ class StepReductions(BucketReductions):
         cached = self._prepared.get(bucket.number)  # (buffer, exchange)
         if self._may_prepare and (cached is None or cached[0] is not bucket.flat):
             cached = self._prepare(bucket)
-        if cached is None:
+        if cached is None:  # An ordinary call.
             if not self.disposable:
                 self._roll_backs.append(self.of(bucket).savepoint())
             return super().exchange(bucket)
@@ -90,6 +94,7 @@ class StepReductions(BucketReductions):
         return prepared.run(self._call.checks)
 
     def _prepare(self, bucket: Bucket) -> tuple[Tensor, Prepared] | None:
+        """Prepare and cache the bucket's exchange. Return (buffer, exchange), or None if it has none."""
         if not self.disposable and type(self.of(bucket).codec) not in (OneBit, TopK):
             return None
         self._workspace = self._workspace or Workspace(bucket.flat.device)
@@ -153,6 +158,7 @@ class StepReductions(BucketReductions):
         table = np.empty((self._transport.size, len(measured)), np.float32)
 
         def gather(record: NDArray[np.uint8], records: NDArray[np.uint8]) -> None:
+            """Allgather the handshake's ``record``, and fill ``table`` from the same message."""
             own_record = torch.from_numpy(record.copy())
             if measured.is_cuda:
                 own_record = own_record.pin_memory().to(device, non_blocking=True)
@@ -164,7 +170,7 @@ class StepReductions(BucketReductions):
 
         agreement = self._handshake(self._signature, self.overflowed, note, self._call.number, gather=gather)
         self._charge_headers(measured.nbytes)
-        if len(table) == 1:
+        if len(table) == 1:  # A single rank gathers nothing.
             table[0] = measured.tolist()
 
         self.overflowed = any(agreement.numbers) or bool(table[:, 0].any())
@@ -196,6 +202,8 @@ class StepReductions(BucketReductions):
         self._roll_backs = []
         self._delivery = []
 
+        # Under damping, _deliver returns (the local gradient's norm, the result's norm). The copy of the
+        # results' norms to the host starts here, and settle() reads them before the next step.
         norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
         results = [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]
         if (values := self._with_sketch(results, self._buckets)) is not None:

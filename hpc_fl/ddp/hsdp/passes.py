@@ -55,7 +55,7 @@ class BackwardPasses:
 
     def enter(self) -> None:
         """Note that a ``backward()`` is running. Raise ModelError if none is."""
-        if self._callback is not None and self._callback() is not None:
+        if self._callback is not None and self._callback() is not None:  # This call is known already.
             return
         if torch._C._current_graph_task_id() < 0:
             raise ModelError(
@@ -76,6 +76,7 @@ class BackwardPasses:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _leave(self) -> None:
+        """End a ``backward()``. Its pass continues if it has reached no output while some output waits."""
         self._callback = None
         self._continues = not self._reached_outputs and bool(self._waiting)
         if not self._continues:

@@ -86,6 +86,7 @@ class Reducer:
         observe_steps(self)
 
     def _reset(self) -> None:
+        """Forget the current pass. ``_means`` has one entry for each bucket that the pass has sent."""
         self._reduced: Counter[FSDPModule] = Counter()
         self._last: FSDPModule | None = None
         self._arrived: set[nn.Parameter] = set()
@@ -122,9 +123,12 @@ class Reducer:
         self._passes.enter()
         if gradients.is_cuda:
             self._continue_on(torch.cuda.current_stream(gradients.device))
+        # A module that is reduced more often than in the first pass may add to gradients already sent.
         if self._usual is not None and self._reduced[unit] >= max(1, self._usual[unit]):
             self._stop_overlap()
 
+        # The pass's first reduce-scatter prepares the buckets. Any later one shows that the previous module
+        # is complete, including its parameters without a gradient.
         if self._last is None:
             self.follow()
             self._hook.before_gradients()
@@ -166,7 +170,8 @@ class Reducer:
         return buckets
 
     def _on_gradient(self, parameter: nn.Parameter) -> None:
-        if self._from_autograd:
+        """Note a parameter's new gradient, and send the buckets that are now complete, in order."""
+        if self._from_autograd:  # FSDP2 has not written this gradient, so it shows no progress.
             self._from_autograd = False
             return
         if self._last is None or parameter in self._sent:

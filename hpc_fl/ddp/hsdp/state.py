@@ -66,7 +66,8 @@ class ShardedCompressionState(CompressionState):
         ranks = replicas * shards
         rank = self._hook.transport.rank * shards + self._shard
         residuals: dict[str, Any] = {_key(rank): (own.to_dict(),)}
-        if gather:  # The mean of the residuals is equal in all replicas, so one copy is enough.
+        if gather:
+            # The mean of the residuals is equal in all replicas, so only the first replica contributes it.
             residuals = self._gathered({} if own.has_mean and rank >= shards else residuals, timeout)
         else:
             # A state without steps is about to be loaded, and may ask only for keys that every job saves.
@@ -83,7 +84,7 @@ class ShardedCompressionState(CompressionState):
             torch.save(residuals if transport.rank else {}, message)
             for received in gather_bytes(transport, message.getbuffer(), timeout):
                 residuals |= torch.load(io.BytesIO(received), weights_only=True)
-            if transport.rank:
+            if transport.rank:  # Only the first replica's ranks take part in the second gather.
                 break
         return residuals
 
@@ -95,6 +96,7 @@ class ShardedCompressionState(CompressionState):
 
         replicas, shards = self._mesh
         residuals = {key: part for state in states for key, part in state["residuals"].items() if part}
+        # This rank needs the parts that all replicas have saved of its shard.
         keys = [_key(replica * shards + self._shard) for replica in range(replicas)]
         parts = [residuals[key][0] for key in keys if key in residuals]
         if parts and state_dict["mesh"] == self._mesh:
@@ -103,6 +105,7 @@ class ShardedCompressionState(CompressionState):
             self._load(saved)
             return
 
+        # The residuals cannot be used, so only the step count and the method are loaded.
         summary = Checkpoint.from_dicts(state_dict["summary"])
         self._load(replace(summary, world_size=replicas, shapes=self._empty().shapes))
         if not summary.steps or self.codec is None or not self.codec.needs_feedback:

@@ -117,7 +117,7 @@ def _parameter_groups(unit: Any, replica: ShardedReplica) -> list[Any]:
     listed = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
     groups = [group for group in listed if group is not None]
     for group in groups:
-        _ = group.gradient_divide_factor
+        _ = group.gradient_divide_factor  # This raises AttributeError now, and not in a backward pass.
         if not isinstance(group._all_reduce_hook, _AllReduceHook | None):
             raise ModelError(
                 "ddp.compress: the model already has an all-reduce hook, and FSDP2 allows only one. Remove "
