@@ -77,6 +77,7 @@ def step_memory(
     Returns:
         The peak bytes of activations and gradients, without the weights and the workspaces inside operators.
     """
+    # Column 1 of a timeline is the live bytes after each allocation, which grow linearly with the samples.
     two, three = (np.array(_timeline(module, loss, count, accumulates))[:, 1] for count in (2, 3))
     if two.shape != three.shape:  # The operations depend on the data, so only the peaks are comparable.
         two = two.max(keepdims=True)
@@ -107,6 +108,8 @@ def evaluation_memory(
             forward(count)
         timelines.append(np.array(allocations.timeline))
     two, three = timelines
+    # A row is (stage, live bytes, the new tensor's bytes). If the two passes differ in their operations,
+    # a third of the larger one stands for one sample.
     growth = three - two if two.shape == three.shape else three // 3
     peaks = [int(growth[three[:, 0] == stage, 1].max(initial=0)) for stage in range(len(stages))]
     return EvaluationMemory(peaks, int(growth[:, 2].max()))
@@ -115,6 +118,7 @@ def evaluation_memory(
 def _timeline(
     module: nn.Module, loss: Callable[[int], Tensor], count: int, accumulates: bool
 ) -> list[tuple[int, int, int]]:
+    """Return the timeline of :class:`_Allocations` for a forward and backward pass of ``count`` samples."""
     trained: list[Any] = [param for param in module.parameters() if param.requires_grad]
     allocations = _Allocations({})
     allocations.add(sum(param.nbytes for param in trained) if accumulates else 0)

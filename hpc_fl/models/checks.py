@@ -164,6 +164,7 @@ def _not_all_zero(x: Tensor) -> Tensor:
 
 
 def _column_advice(x: Any, call: ModelCall) -> str:
+    """Return a sentence for an error message if the inputs are several named columns, or else no text."""
     passed = [repr(name) for name in x if name not in call.dropped] if isinstance(x, dict) else []
     if len(passed) < 2:
         return ""
@@ -199,6 +200,7 @@ def _forward(
     if any(leaf._version != version for leaf, version in versions):
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
 
+    # In a plain tuple, the first tensor with dimensions is the logits. Keep the shapes of the others.
     unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
     shapes = [
         item.shape for item in unnamed if isinstance(item, Tensor) and item.dim() and not item.is_nested
@@ -221,6 +223,7 @@ def _describe_failing_layer(module: nn.Module, arguments: Arguments) -> str:
     handles = []
     for name, layer in module.named_modules():
         handles.append(layer.register_forward_pre_hook(entered(name)))
+        # The hook must return None, because any other value would replace the layer's output.
         handles.append(layer.register_forward_hook(lambda *_: call_stack.pop() and None))
     with suppress(Exception), eager_trial():
         invoke(module, arguments)
@@ -228,6 +231,7 @@ def _describe_failing_layer(module: nn.Module, arguments: Arguments) -> str:
         handle.remove()
     if not call_stack:
         return ""
+    # The innermost layer that was entered and never left is the one that has failed.
     name, layer, inputs = call_stack[-1]
     shapes = " and ".join(str(tuple(value.shape)) for value in inputs if isinstance(value, Tensor))
     return f"layer {name or 'forward()'}, {_first_line(layer)}, was given {shapes or 'keywords'}: "

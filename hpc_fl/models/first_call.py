@@ -69,4 +69,5 @@ def _differs(parameter: Tensor, initial: Tensor) -> bool:
     values = parameter.detach().cpu()
     if torch.equal(values, initial):
         return False
+    # torch.equal takes NaN to differ from itself.
     return not torch.allclose(values, initial, rtol=0, atol=0, equal_nan=True)

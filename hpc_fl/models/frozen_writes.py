@@ -92,6 +92,7 @@ def overwritten_before_use(
     parameters = [module.get_parameter(name) for name in floats if model.share.holds(name)]
 
     def forgets(*, training: bool) -> bool:
+        """Run one pass from NaN, and return whether no rank finds a NaN in its results."""
         for layer, mode in modes.items():
             layer.training = mode and training
         for param in parameters:
@@ -105,6 +106,7 @@ def overwritten_before_use(
     with preserved_buffers(module):
         try:
             forgotten = all(forgets(training=training) for training in (True, True, False))
+            # Integer parameters cannot hold NaN, so the trial says nothing about them.
             return None if forgotten and len(floats) < len(names) else forgotten
         except Exception:
             return None
@@ -144,7 +146,7 @@ class FrozenWatch:
         before = self._samples(round_)
         yield
         after = self._samples(round_)
-        if after:
+        if after:  # Wait for the samples' asynchronous copies to the host.
             for device in self._model.devices:
                 if device.type == "cuda":
                     torch.cuda.current_stream(device).synchronize()
@@ -169,6 +171,7 @@ class FrozenWatch:
         def sample(part: Tensor) -> Tensor:
             step = part.numel() // quota | 1  # An even step would meet only a few columns.
             values = as_bytes(part)
+            # (cache lines, bytes): take every step-th line, from an offset that moves with the round.
             lines = values.view(-1, gcd(len(values), _CACHE_LINE))[round_ % step :: step]
             return lines.to("cpu", non_blocking=part.is_cuda, copy=True)
 

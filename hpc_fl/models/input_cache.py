@@ -55,15 +55,17 @@ def misleading_caches(
         _assign(module, attributes)
         return call()
 
+    # Fill the caches from the first inputs, twice, and then run the second inputs with them.
     from_the_start(emptied, first)
     filled_before = attributes_of(module)
     from_the_start(emptied, first)
     filled = attributes_of(module)
     with_cache = _first_tensor(from_the_start(filled, second))
-    if with_cache is None:  # It has not reached all the attributes that each pass assigns.
+    if with_cache is None:  # The pass has failed before it could assign all the attributes of a pass.
         first()
     after = attributes_of(module)
 
+    # The attributes that the second pass has left alone are the caches. Empty them, and repeat that pass.
     kept = {
         key: value
         for key, value in emptied.items()
@@ -76,6 +78,7 @@ def misleading_caches(
     if without_cache is None or _are_close(with_cache, without_cache):
         return [], False
 
+    # The results differ. The caches to blame are those that the second inputs fill with other values.
     differing = [key for key in kept if not _are_close(filled.get(key), refilled.get(key))]
     stale = _tensors([filled.get(key) for key in differing])
     is_unusable = with_cache is None or any(tensor.dtype is torch.int64 and tensor.dim() for tensor in stale)
@@ -100,6 +103,7 @@ def drawn_at_first_call(module: nn.Module, call: Callable[[int], object]) -> lis
     later = attributes_of(module)
     kept = [key for key in emptied if later.get(key) is filled[key]]
 
+    # An attribute is random if a first call with another seed gives it another value.
     objects.restore()
     call(1)
     refilled = attributes_of(module)

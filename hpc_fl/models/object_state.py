@@ -97,6 +97,7 @@ class ObjectState:
         return (vars(tensor),)
 
     def _record_object(self, one: object) -> Iterable[object]:
+        """Like :meth:`_record`, for an object that is neither a container nor a tensor."""
         if (undo := _value_restorer(one)) is not None:
             self._undo.append(undo)
             return ()
@@ -115,7 +116,7 @@ class ObjectState:
             for slot in vars(base).values()
             if isinstance(slot, MemberDescriptorType)
         }
-        if attributes is None and not slots:
+        if attributes is None and not slots:  # A change to such an object can be noticed, but not undone.
             self._opaque.append((one, _fingerprint(one)))
             return ()
         self._undo.append(partial(_restore_object, one, kind, slots))
@@ -148,7 +149,8 @@ def _restore_tensor(tensor: Tensor, memory: Tensor, values: Tensor, summary: obj
     """Restore a tensor that is neither a parameter nor a buffer, such as a mask in a plain attribute."""
     if digest(tensor) != summary or tensor.device != memory.device:
         tensor.data = memory.copy_(values)
-    tensor.requires_grad_(trained).grad = None
+    tensor.requires_grad_(trained)
+    tensor.grad = None
 
 
 def _restore_object(one: object, kind: type, slots: dict[Any, object]) -> None:
@@ -186,6 +188,7 @@ def _value_restorer(one: object) -> Callable[[], object] | None:
 def _fingerprint(one: Any) -> object:
     """Summarise an object that cannot be looked into, such as an iterator. None if nothing can."""
     if isinstance(one, GeneratorType):
+        # A generator's position and variables. A finished one has no frame.
         return one.gi_frame and (one.gi_frame.f_lasti, repr(one.gi_frame.f_locals))
     with suppress(Exception):
         return pickle.dumps(one)

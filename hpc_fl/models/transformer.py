@@ -93,6 +93,7 @@ class _Transformer(nn.Module):
                 nn.init.normal_(module.weight, std=_INIT_STD)
             if isinstance(module, nn.Linear) and module.bias is not None:
                 nn.init.zeros_(module.bias)
+        # As in GPT-2, the 2 * depth layers that add to the residual stream are scaled by 1 / sqrt(2 * depth).
         for block in self.blocks:
             assert isinstance(block, _Block)
             for layer in (block.attention.output, block.contract):

@@ -57,6 +57,7 @@ def build_deferred(
     except Exception as error:
         summary = str(error).strip().partition("\n")[0]
         reason = f"the model function cannot be recorded ({type(error).__name__}: {summary})"
+    # Drop all cached data. From now on, values are replayed when they are needed.
     recorder.cache.trim(size=0)
     if reason is not None:
         recorder.reset_generators()
@@ -113,6 +114,7 @@ class _RawAccess(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        # This is `tensor.data = value`, with args = (tensor, value).
         if func == DATA.__set__ and isinstance(args[1], DeferredTensor):
             return assign_data(*args) if is_dense(args[0]) else func(args[0], args[1].expose())
         if func in _RAW_ACCESS and isinstance(args[0], DeferredTensor):

@@ -1,4 +1,8 @@
-"""Execute and record ATen operators on deferred tensors."""
+"""Execute and record ATen operators on deferred tensors.
+
+A deferred tensor holds no data, only the recorded steps that reproduce its storage. A storage is *exposed*
+once its data can change without being recorded. It then stays in memory.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Cache:
         self._largest = 0
 
     def add(self, storage: DeferredStorage, data: UntypedStorage) -> None:
-        self._storages.pop(storage, None)
+        self._storages.pop(storage, None)  # Inserting it again makes it the newest.
         self._storages[storage] = None
         storage.data = data
         self._largest = max(self._largest, storage.nbytes)
@@ -125,6 +129,7 @@ def _cast(tensor: DeferredTensor, options: dict[str, Any]) -> Tensor:
         return result
     value = tensor.deferred_storage.snapshot()
     geometry = Geometry.of(tensor)
+    # A mere move to another device needs no step. Output 0 of the call is its input, and 1 is its result.
     if Geometry.of(result) != geometry or result.nbytes != tensor.deferred_storage.nbytes:
         call = RecordedCall(operator, {"self": Operand(0, geometry), **options}, [Input(value, value.device)])
         value = Value(call, 1, value.device)
@@ -147,6 +152,7 @@ class _Execution:
         }
         used = [tensor.deferred_storage for tensor in self._operands if isinstance(tensor, DeferredTensor)]
         self._storages = list(dict.fromkeys(used))
+        # The storage whose old contents the operator ignores, as fill_ does, and which need not be replayed.
         self._unread: DeferredStorage | None = None
         if isinstance(first := arguments.get("self"), DeferredTensor):
             storage = first.deferred_storage
@@ -154,13 +160,15 @@ class _Execution:
                 self._unread = storage
 
     def run(self) -> Any:
+        """Return the operator's output, with deferred tensors in place of those that were recorded."""
         recordable = self._recordable()
         if self._cache is not None:
             self._cache.trim(keep=self._storages)
-        if not recordable:
+        if not recordable:  # A write that cannot be replayed must stay in memory.
             for storage in self._written:
                 storage.expose()
 
+        # Note the generator's state, and run the operator on real tensors.
         draws = recordable and operators.is_random(self._operator)
         random = operators.generator_state(self._arguments) if draws else None
         loaded = {storage: self._load(storage) for storage in self._storages}
@@ -170,6 +178,7 @@ class _Execution:
         }
         output = self._operator(**tree_map_only(DeferredTensor, lambda one: real[id(one)], self._arguments))
 
+        # Map the real results back. An in-place operator must return the deferred tensor that it was given.
         replacements = self._record(tensors_in(output), loaded, random) if recordable else {}
         for key, tensor in deferred.items():
             if tensor.deferred_storage in self._written:
@@ -207,6 +216,8 @@ class _Execution:
         if not self._written and all(result.numel() < MIN_ELEMENTS for result in results):
             return {}
 
+        # The call's outputs are its input storages, followed by its results. A storage that it has written
+        # now stands for the corresponding output.
         call = self._call(results, random)
         for place, storage in enumerate(self._storages):
             if storage in self._written:
@@ -214,6 +225,7 @@ class _Execution:
         if self._cache is None:
             return {}
 
+        # Defer each result, unless it shares a plain operand's memory. ``_cdata`` identifies a real storage.
         owners = {data._cdata: storage for storage, data in loaded.items()}
         plain = {
             tensor.untyped_storage()._cdata
@@ -241,6 +253,7 @@ class _Execution:
         )
 
     def _call(self, results: list[Tensor], random: tuple[torch.device, Tensor] | None) -> RecordedCall:
+        """Return the record of this call, in which each tensor is a view of one of the record's inputs."""
         inputs = [
             Input(self._value(storage), storage.device, storage in self._written)
             for storage in self._storages
@@ -249,6 +262,7 @@ class _Execution:
         def operand(tensor: Tensor) -> Operand:
             if isinstance(tensor, DeferredTensor):
                 return Operand(self._storages.index(tensor.deferred_storage), Geometry.of(tensor))
+            # A plain tensor becomes a further input. Of a view, only its own elements are kept.
             is_partial_view = tensor.nbytes < tensor.untyped_storage().nbytes()
             tensor = tensor.clone() if is_partial_view else tensor
             inputs.append(Input(value_of(tensor.untyped_storage(), copy=not is_partial_view), tensor.device))

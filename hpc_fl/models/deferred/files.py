@@ -77,6 +77,7 @@ def file_range(storage: UntypedStorage) -> FileRange | None:
             addresses, permissions, offset, _, inode, *path = line.split(maxsplit=5)
             low, high = (int(address, 16) for address in addresses.split("-"))
             if low <= start and stop <= high:
+                # Inode 0 is memory without a file, and "p" marks a private mapping.
                 if inode == "0" or not permissions.endswith("p") or _modified(start, stop):
                     return None
                 return FileRange(path[0], int(offset, 16) + start - low, stop - start)
@@ -89,6 +90,7 @@ def _modified(start: int, stop: int) -> bool:
     """Return whether a write has replaced any page of the address range with a private copy."""
     first = start // PAGESIZE
     last = (stop - 1) // PAGESIZE
+    # The file has 8 bytes for each page. A private copy is a page that exists but is no file's page.
     with Path("/proc/self/pagemap").open("rb", buffering=0) as pagemap:
         entries = np.frombuffer(os.pread(pagemap.fileno(), 8 * (last - first + 1), 8 * first), np.uint64)
     return bool(((entries & _PRESENT_OR_SWAPPED != 0) & (entries & _FILE_PAGE == 0)).any())

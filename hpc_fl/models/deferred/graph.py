@@ -99,6 +99,7 @@ def steps_for(values: Iterable[Value]) -> list[ReplayStep]:
     """Return the steps that produce ``values``, each after its inputs."""
     order = list[ReplayStep]()
     seen = set[ReplayStep]()
+    # Depth first: a step is pushed again as expanded, and is emitted once its inputs have been.
     stack = [(value.step, False) for value in values]
     while stack:  # An initialiser that writes row by row makes a chain too long for recursion.
         step, expanded = stack.pop()
@@ -119,6 +120,7 @@ def evaluate(value: Value) -> UntypedStorage:
     live: dict[tuple[ReplayStep, int], UntypedStorage] = {}
 
     def fetch(one: Input) -> UntypedStorage:
+        """Return an input's storage, or a copy if the step writes to it and something else still needs it."""
         return moved(live[one.value[:2]], one.device, copy=one.written and uses[one.value[:2]] > 1)
 
     for step in steps:

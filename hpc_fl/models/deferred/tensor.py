@@ -122,6 +122,8 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
         tensor.deferred_storage = value.deferred_storage
         return
 
+    # The tensor changes between plain and deferred. Build the tensor that it should become, and swap the
+    # two objects' implementations, classes and attributes.
     is_parameter = isinstance(tensor, nn.Parameter)
     trainable = tensor.requires_grad
     other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
