@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from typing import Any, Final
 
 from hpc_fl.checkpoint import Snapshot
@@ -12,6 +13,7 @@ from hpc_fl.core.telemetry.events import CheckpointWritten, Recorder
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
+from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.metrics import RoundRecords
 from hpc_fl.engine.notices import CheckpointWatch
 from hpc_fl.engine.round_clock import RoundClock
@@ -70,88 +72,86 @@ class RoundCheckpoints:
     def save_start(self, rounds_done: int, *, continues: bool) -> str | None:
         """Write the checkpoint that a restored state still lacks, if any. Return a callback's stop reason."""
         self._first_round = rounds_done
-        unsaved = self._unsaved
+        is_missing = self._unsaved is not None
+        is_best = bool(self._unsaved)
         self._unsaved = None
-        due = unsaved is not None
-        best = bool(unsaved)
-        return self._save(rounds_done, None, due=due, best=best, continues=continues, is_start=True)
-
-    def save_round(
-        self,
-        rounds_done: int,
-        scores: Scores | None,
-        *,
-        due: bool,
-        continues: bool,
-        timed: bool = False,
-        stops: bool = False,
-    ) -> str | None:
-        """Write the round's checkpoint if it is due or a callback asks. Return a callback's stop reason.
-
-        A checkpoint that is written only because it is ``timed``, or because the run ``stops`` unfinished,
-        does not compete for the best one, which would then depend on the clock.
-        """
-        best = due and self._update_best(scores)
-        return self._save(
-            rounds_done,
-            scores,
-            due=due,
-            best=best,
-            continues=continues,
-            is_start=False,
-            timed=timed,
-            stops=stops,
-        )
-
-    def _save(
-        self,
-        rounds_done: int,
-        scores: Scores | None,
-        *,
-        due: bool,
-        best: bool,
-        continues: bool,
-        is_start: bool,
-        timed: bool = False,
-        stops: bool = False,
-    ) -> str | None:
-        def prepare_commit() -> tuple[Snapshot, int]:
-            self._callbacks.before_commit()
-            meta = self.meta()
-            _, bytes_sent = self._records.cost()
-            return self._checkpointer.state(rounds_done, meta), bytes_sent
-
         pending = PendingCheckpoint(
-            due=due or stops, best=best, continues=continues, is_start=is_start, prepare_commit=prepare_commit
+            due=is_missing,
+            best=is_best,
+            continues=continues,
+            is_start=True,
+            prepare_commit=partial(self._prepare_commit, rounds_done),
         )
+
         with self._callbacks.around_checkpoint(pending):
-            stop = pending.stop if continues else None
-            if pending.due and not (due or stops):  # Only a callback has asked for this checkpoint.
-                best = self._update_best(scores)
-            pending.due = due or pending.due or stops or stop is not None
+            stop_of_callback = pending.stop if continues else None
+            pending.due = is_missing or pending.due or stop_of_callback is not None
+            if pending.due:
+                self._write(rounds_done, best=is_best)
+        return stop_of_callback
+
+    def save_round(self, rounds_done: int, scores: Scores | None, decision: Decision) -> str | None:
+        """Write the round's checkpoint if ``decision`` or a callback asks. Return a callback's stop reason.
+
+        A checkpoint that is written only because it is timed, or because the run stops unfinished, does not
+        compete for the best one, which would then depend on the clock.
+        """
+        is_stopped = decision.stopped is not None
+        is_due = decision.plans_checkpoint or is_stopped
+        is_best = decision.plans_checkpoint and self._update_best(scores)
+        pending = PendingCheckpoint(
+            due=is_due,
+            best=is_best,
+            continues=decision.continues,
+            is_start=False,
+            prepare_commit=partial(self._prepare_commit, rounds_done),
+        )
+
+        # On entering, a callback may ask for a checkpoint or for a stop.
+        with self._callbacks.around_checkpoint(pending):
+            stop_of_callback = pending.stop if decision.continues else None
+            if pending.due and not is_due:  # Only a callback has asked for this checkpoint.
+                is_best = self._update_best(scores)
+            pending.due = is_due or pending.due or stop_of_callback is not None
+
             if pending.due:
                 # Until a checkpoint has competed, a stop's stands in, so that the best one can be exported.
-                is_scored_stop = stops or (stop is not None and scores is not None and not scores.estimated)
+                has_exact_scores = scores is not None and not scores.estimated
+                is_scored_stop = is_stopped or (stop_of_callback is not None and has_exact_scores)
                 stands_in = is_scored_stop and self._settings.best and self._best is None
-                self._write(rounds_done, best=best or stands_in)
-            elif timed:
+                self._write(rounds_done, best=is_best or stands_in)
+            elif decision.is_timed:
                 self._write(rounds_done, best=False, timed=True)
-        return stop
+        return stop_of_callback
+
+    def _prepare_commit(self, rounds_done: int) -> tuple[Snapshot, int]:
+        """Return the state that an elastic run commits, and the bytes of all ranks so far (collective)."""
+        self._callbacks.before_commit()
+        meta = self.meta()
+        _, bytes_sent = self._records.cost()
+        return self._checkpointer.state(rounds_done, meta), bytes_sent
 
     def _update_best(self, scores: Scores | None) -> bool:
         """Return whether the round's checkpoint is the best so far, and if so remember its score."""
-        score = None if scores is None or scores.estimated else self._monitor.value(scores)
-        value = None if score is None else self._monitor.sign * score
+        if scores is None or scores.estimated:
+            return False
+        score = self._monitor.value(scores)
+        if score is None or not self._settings.best:
+            return False
+
+        signed_score = self._monitor.sign * score
         best_so_far = -math.inf if self._best is None else self._best  # NaN never becomes the best
-        is_best = self._settings.best and value is not None and value > best_so_far
+        is_best = signed_score > best_so_far
         if is_best:
-            self._best = value
+            self._best = signed_score
         return is_best
 
     def _write(self, rounds_done: int, *, best: bool, timed: bool = False) -> None:
         began = time.perf_counter()
         with self._spans("checkpoint"), self._clock.timing("checkpoint"):
-            meta = self.meta() | ({TIMED: True} if timed else {})
+            meta = self.meta()
+            if timed:
+                meta[TIMED] = True
             path = self._checkpointer.write(rounds_done, meta, best=best)
         now = time.perf_counter()
         self._recorder.emit(CheckpointWritten(rounds_done, path, best, now - began))

@@ -1,15 +1,17 @@
 """The evaluation step of the round loop: which rounds are scored, and when an estimate is not enough."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.decision import Decision
+from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds import Rounds
-from hpc_fl.engine.run_control import RunControl
 from hpc_fl.training.evaluation.evaluate import Scores
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, kw_only=True)
 class RoundEvaluations:
     """Scores the model between rounds. Every rank must make the same calls.
 
@@ -19,59 +21,65 @@ class RoundEvaluations:
     Attributes:
         rounds: Computes the scores. Under gossip, it may score an estimate of the mean model.
         callbacks: Get the scores, and may complete the run.
-        control: Says whether the run ends or stops.
-        spans: Times the evaluations.
+        is_complete: Returns whether the run has reached its last round or a target.
+        clock: Learns how long an evaluation takes, in order to stop before the job's time limit.
+        spans: Times the evaluations for the records.
         every: The number of rounds between two planned evaluations.
-        planned: The last round's planned evaluation, if it had one.
     """
 
     rounds: Rounds
     callbacks: Callback
-    control: RunControl
+    is_complete: Callable[[], bool]
+    clock: RoundClock
     spans: Spans
     every: int
-    planned: Scores | None = field(default=None, init=False)
     _latest: Scores | None = field(default=None, init=False)
+    _last_round_has_scores: bool = field(default=False, init=False)
 
-    def begin(self) -> None:
+    def begin(self, decision: Decision) -> None:
         """Score a resumed run that has no round left."""
-        if self.control.ends:
+        if decision.ends:
             self._latest = self.callbacks.final_scores(self._evaluate())
 
-    def after_round(self, rounds_done: int) -> Scores | None:
-        """Return the scores for the round's record, or None if the round is not evaluated."""
-        self.planned = None
-        if self.control.ends or rounds_done % self.every == 0:
-            self.planned = self._evaluate_as_planned(exact=self.control.plans_checkpoint)
-            self.control.after_evaluation()
-        scores = self.planned
-        if self.control.stopped is not None and (scores is None or scores.estimated):
+    def as_planned(self, rounds_done: int, decision: Decision) -> Scores | None:
+        """Return the round's planned evaluation, or None if it has none."""
+        if not decision.ends and rounds_done % self.every != 0:
+            return None
+        # An estimate must not choose the best checkpoint.
+        return self._evaluate_for_callbacks(decision, exact=decision.plans_checkpoint)
+
+    def for_record(self, planned: Scores | None, decision: Decision) -> Scores | None:
+        """Return the scores for the round's record: the ``planned`` ones, or exact ones before a stop."""
+        scores = planned
+        if decision.stopped is not None and (scores is None or scores.estimated):
             scores = self._evaluate()
             self.callbacks.on_interrupt(scores)
         self._latest = scores or self._latest
+        self._last_round_has_scores = scores is not None
         return scores
 
-    def final(self) -> Scores | None:
+    def final(self, decision: Decision) -> Scores | None:
         """Return the scores of the run's result. A stop that came late may need one more evaluation."""
-        is_missing = self.control.stopped_while_saving and self.planned is None
-        if is_missing or (self._latest is not None and self._latest.estimated):
+        is_missing = decision.stopped_while_saving and not self._last_round_has_scores
+        is_estimate = self._latest is not None and self._latest.estimated
+        if is_missing or is_estimate:
             return self._evaluate()
         return self._latest
 
-    def _evaluate_as_planned(self, *, exact: bool) -> Scores:
+    def _evaluate_for_callbacks(self, decision: Decision, *, exact: bool) -> Scores:
         """Evaluate and tell the callbacks, which may add to the scores of a completed run."""
         scores = self._evaluate(exact=exact)
         self.callbacks.after_evaluation(scores)
-        if not self.control.is_complete():
+        if not self.is_complete():
             return scores
         if scores.estimated:  # Only exact scores may complete a run.
-            return self._evaluate_as_planned(exact=True)
-        if self.control.failure is not None:
+            return self._evaluate_for_callbacks(decision, exact=True)
+        if decision.failure is not None:
             return scores
         return self.callbacks.final_scores(scores)
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
-        with self.spans("evaluate"), self.control.clock.timing("evaluate"):
+        with self.spans("evaluate"), self.clock.timing("evaluate"):
             if exact:
                 return self.rounds.evaluate()
             return self.rounds.estimate()

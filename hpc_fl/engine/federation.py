@@ -31,6 +31,7 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
+from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.evaluations import RoundEvaluations
 from hpc_fl.engine.meetings import Meetings, why_barrier
 from hpc_fl.engine.metrics import Measurement, RoundRecords, make_records
@@ -129,26 +130,34 @@ class Federation:
             before_scheduled=self.rounds.restart_estimate,
         )
         evaluations = RoundEvaluations(
-            self.rounds, self.callbacks, control, self._spans, self._evaluates_every
+            rounds=self.rounds,
+            callbacks=self.callbacks,
+            is_complete=self._is_complete,
+            clock=self._clock,
+            spans=self._spans,
+            every=self._evaluates_every,
         )
         with self._training(signals) as train:
             self.checkpointer.store_frozen()
             self.begin()
-            control.begin(self.round)
-            evaluations.begin()
+            decision = control.begin(self.round)
+            evaluations.begin(decision)
 
-            while control.continues:
+            while decision.continues:
                 # 1. Train. This is ``train_round``, unless gossip runs several rounds without a barrier.
                 cohort, mixed = train()
-                control.after_training(self.round)
+                decision = control.after_training(self.round)
                 # 2. Evaluate.
-                scores = evaluations.after_round(self.round)
+                planned_scores = evaluations.as_planned(self.round, decision)
+                if planned_scores is not None:
+                    decision = control.after_evaluation(decision)
+                scores = evaluations.for_record(planned_scores, decision)
                 # 3. Record. This precedes the checkpoint, so that no saved round lacks its record.
                 self.report(cohort, mixed, scores)
                 # 4. Checkpoint.
-                control.checkpoint(self.round, evaluations.planned)
+                decision = control.checkpoint(self.round, planned_scores, decision)
 
-            return self._finish(control, evaluations.final(), began)
+            return self._finish(decision, evaluations.final(decision), began)
 
     def train_round(self) -> TrainedRound:
         """Train one round, usually by :meth:`GlobalModelRounds.train_round`, without evaluating it."""
@@ -166,7 +175,7 @@ class Federation:
     def _is_complete(self) -> bool:
         return self.round >= self.last or self.callbacks.stop_reason() is not None
 
-    def _finish(self, control: RunControl, scores: Scores | None, began: float) -> Outcome:
+    def _finish(self, decision: Decision, scores: Scores | None, began: float) -> Outcome:
         """End the background work, put the trained module together, and say how the run has ended."""
         self.rounds.halt()
         self.callbacks.after_run()
@@ -177,14 +186,14 @@ class Federation:
         initial = self.callbacks.find(InitialScores)
         return Outcome(
             rounds_done=self.round,
-            stopped=control.stopped,
+            stopped=decision.stopped,
             scores=scores,
             seconds=seconds,
-            failure=control.failure,
+            failure=decision.failure,
             reached=self.callbacks.stop_reason(),
             elapsed=elapsed,
             bytes_sent=bytes_sent,
-            placement=control.placement,
+            placement=decision.placement,
             initial_scores=None if initial is None else initial.scores,
         )
 
@@ -209,7 +218,7 @@ class Federation:
         first = self.round
         local: list[LocalRound] = []
         measured: list[Measurement] = []
-        failed = 0
+        failed = 0  # The rounds in a row in which all of this rank's updates were excluded.
         while True:
             with self._clock.timing("train"):
                 self.callbacks.before_round(self.round)
@@ -219,6 +228,8 @@ class Federation:
                 failed = 0
             elif local[-1].totals.left_out:
                 failed += 1
+
+            # All ranks know of a planned meeting. Any rank may also call an unplanned one.
             planned = self._needs_all_ranks() or len(local) == _MOST_UNRECORDED
             # Only a meeting can tell whether the other ranks' parties have failed too.
             calls = failed == self._config.max_failed_rounds or bool(self._clock.wish(signals, meetings.lag))
@@ -227,6 +238,8 @@ class Federation:
                     break
             measured.append(self.records.measure())
             self._recorder.emit(RoundPassed(self.round))
+
+        # The ranks have met, so they can sum their results of all those rounds.
         *earlier, last = self.rounds.combine(local)
         if earlier:
             self._reporter.report_late(first, earlier, measured)
