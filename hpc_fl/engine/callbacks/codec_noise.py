@@ -19,7 +19,7 @@ from torch import Tensor
 
 from hpc_fl.compression import Codec, RotatedOneBit
 from hpc_fl.core.multidevice import place_like
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.strategies.delay import TRAIN
@@ -44,7 +44,7 @@ _CHUNKS: Final = 16
 
 
 @dataclass(eq=False, kw_only=True)
-class CodecNoise(Callback):
+class CodecNoise(ServerCallback):
     """Measures the noise in an early round and in the last one. Nothing that the run computes changes.
 
     Attributes:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.privacy.opened import Claim, OpenedSums
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
@@ -33,7 +33,7 @@ _POOLED_SCORES: Final = (
 
 
 @dataclass(eq=False)
-class OpenedRounds(Callback):
+class OpenedRounds(ServerCallback):
     """Tells :class:`OpenedSums` which round is running, and deletes results that no resume can need.
 
     Attributes:

@@ -17,7 +17,7 @@ import torch
 
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.strategies.strategy import ServerState
 
 _META: Final = "strategy_samples"
@@ -26,7 +26,7 @@ STALE_STATE: Final = "stale party state"
 
 
 @dataclass(eq=False)
-class StateRestart(Callback):
+class StateRestart(ServerCallback):
     """Sets the strategy's state to zero once it no longer matches the sites that take part.
 
     Attributes:

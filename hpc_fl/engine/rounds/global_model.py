@@ -5,7 +5,7 @@ rank applies the same aggregate. The scheduler decides from which model version 
 executor does the local training, and the strategy defines what is sent and how the aggregate is applied.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import chain
@@ -21,9 +21,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.core.state import PartyStates
-from hpc_fl.engine.callbacks.codec_noise import CodecNoise
-from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
-from hpc_fl.engine.callbacks.state_restart import StateRestart
+from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.engine.rounds.asynchronous.scheduler import Scheduler
 from hpc_fl.engine.rounds.deadline import RoundDeadline
 from hpc_fl.engine.rounds.lent_aggregate import LentAggregate
@@ -70,6 +68,29 @@ class LocalModels(Protocol):
 
 class _NoLocalModels(LocalModels):
     """Parties keep no model between rounds."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RoundPlan:
+    """What is settled before a round's parties train.
+
+    Attributes:
+        number: The round's number, from 0.
+        cohort: The round's parties, on all ranks.
+        local_parties: The parties of the cohort that this rank trains.
+        total_weight: The sum of the cohort's weights in the aggregate.
+        context: What the strategy and the exchange know about the round.
+        strategy: The run's strategy, bound to ``context``.
+        states_before: The local parties' states, if the exchange may alter their updates.
+    """
+
+    number: int
+    cohort: tuple[int, ...]
+    local_parties: Sequence[int]
+    total_weight: float
+    context: Round
+    strategy: Strategy
+    states_before: PartyStates
 
 
 @dataclass(kw_only=True, eq=False)
@@ -135,51 +156,115 @@ class GlobalModelRounds(Rounds):
 
     def train_round(self, round_: int) -> TrainedRound:
         """Run one round: draw the cohort, train its parties, exchange their updates, and step the server."""
+        self._begin_round(round_)
+
+        # 1. Draw the cohort.
+        plan = self._draw_cohort(round_)
+
+        # 2. Train this rank's parties, as a stream. This iterator is lazy, so nothing trains yet: a party
+        # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
+        # The exchange sums or compresses that update and frees it before it asks again. A list here would
+        # hold one dense copy of the model for every party of the rank.
+        updates = self._stream_updates(plan)
+
+        # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
+        # With a codec, the exchange is a ReducedExchange.
+        mixed = self._exchange_updates(plan, updates)
+
+        # 4. Apply the aggregate to the global model.
+        if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
+            self._server_step(plan, mixed)
+
+        return plan.cohort, self._end_round(round_, mixed)
+
+    def _begin_round(self, round_: int) -> None:
+        """Free the working model of the last aggregate, and let the scheduler start any background work."""
         self._aggregate.reclaim()
         self.scheduler.begin_round(round_, self.params, self._background_hook)
 
-        # 1. Draw the cohort.
+    def _draw_cohort(self, round_: int) -> _RoundPlan:
+        """Choose and weigh the round's parties, and tell the strategy and the exchange about them."""
         with self.spans("train"):  # in real time, this waits for parties to finish
             cohort = self.cohort(round_)
         cohort = self.selection.before(cohort, self.params)
         weights = self._weights(round_, cohort, self.samples[list(cohort)])
-        total = float(weights.sum())
+        total_weight = float(weights.sum())
         local_parties = self._parties_to_train(cohort, round_)
         self.causes = {}
+
         context = self._round_context(round_, cohort, weights)
         strategy = with_round(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
-        before = self._tracked_states(local_parties)
+        return _RoundPlan(
+            number=round_,
+            cohort=cohort,
+            local_parties=local_parties,
+            total_weight=total_weight,
+            context=context,
+            strategy=strategy,
+            states_before=self._tracked_states(local_parties),
+        )
 
-        # 2. Train this rank's parties, as a stream. These iterators are lazy, so nothing trains yet: a party
-        # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
-        # The exchange sums or compresses that update and frees it before it asks again. A list here would
-        # hold one dense copy of the model for every party of the rank.
-        trained = self._local_training(strategy, local_parties, round_, total)
-        updates = self.selection.after(self._as_updates(strategy, trained, round_), cohort, round_)
+    def _stream_updates(self, plan: _RoundPlan) -> Iterator[Updates]:
+        """Return the updates that this rank's parties send. Iterating over them trains the parties."""
+        trained = self._local_training(plan.strategy, plan.local_parties, plan.number, plan.total_weight)
+        updates = self._as_updates(plan.strategy, trained, plan.number)
+        return self.selection.after(updates, plan.cohort, plan.number)
 
-        # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
-        # With a codec, the exchange is a ReducedExchange.
-        mixed = self.exchange(updates, round_, total=total)
-        # A party that the selection did not ask to send has trained all the same.
-        self._rollback.end(local_parties, frozenset(mixed.counted) | self.selection.silent(cohort))
-        self._reconcile(strategy, before, mixed.deliveries)
+    def _exchange_updates(self, plan: _RoundPlan, updates: Iterable[Updates]) -> ExchangeResult:
+        """Aggregate the updates of all ranks, and make each party's state match what became of its update."""
+        mixed = self.exchange(updates, plan.number, total=plan.total_weight)
+
+        # An excluded party gets its earlier state back. One that was not asked to send keeps the new state.
+        keep_their_state = frozenset(mixed.counted) | self.selection.silent(plan.cohort)
+        self._rollback.end(plan.local_parties, keep_their_state)
+        self._reconcile(plan.strategy, plan.states_before, mixed.deliveries)
         if self.visits is not None:
-            self.visits.end(cohort, self._hosted, self._party_state)
+            self.visits.end(plan.cohort, self._hosted, self._party_state)
         self.local_models.arrived(mixed.buffers["update"])
+        return mixed
 
-        # 4. Apply the aggregate to the global model.
-        if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
-            self._server_step(strategy, context, mixed, total)
-            self.local_models.take([party for party in local_parties if party in mixed.counted])
-        if (restart := self.callbacks.find(StateRestart)) is not None:
-            restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
+    def _server_step(self, plan: _RoundPlan, mixed: ExchangeResult) -> None:
+        """Apply the aggregate to the global model, identically on every rank."""
+        means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
+        counted_share = mixed.weight / plan.total_weight if plan.total_weight else 0.0
+        self.selection.complete(means, counted_share)
+        applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
+        ended = plan.context.updated(counted=mixed.counted, applied=applied)
+        # The flat model holds the shared parameters, then the personal ones, then the running statistics.
+        shared = self.params
+        if self.model.shared != self.model.n:
+            shared = self.params[: self.model.shared]
+
+        with ExitStack() as around:
+            for callback in self._server_callbacks():
+                around.enter_context(callback.around_server_step(self.params))
+            around.enter_context(self.spans("decode"))
+            if plan.strategy.gradient_only:
+                around.enter_context(preserve_values(self._without_gradient(mixed.buffers)))
+            if self.additive:
+                mixed.buffers["update"].mul_(ended.share)
+            with_round(plan.strategy, ended).apply(shared, mixed.buffers, self._server_state)
+            if STATISTICS in mixed.buffers:
+                statistics = self.params[self.model.trainable :]
+                statistics.lerp_(mixed.buffers[STATISTICS], self.scheduler.statistics_rate(ended))
+
+        self.callbacks.after_server_step(self.params, ended)
+        self.local_models.take([party for party in plan.local_parties if party in mixed.counted])
+
+    def _end_round(self, round_: int, mixed: ExchangeResult) -> ExchangeResult:
+        """Let the callbacks and the scheduler finish the round, and return a result that callers may keep."""
+        for callback in self._server_callbacks():
+            callback.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
         self.scheduler.end_round(round_, self.params, self._background_hook)
-        if self.is_lean:
-            mixed = self._aggregate.lend(mixed)
-        return cohort, mixed
+        if self.is_lean:  # The aggregate is in the working model, which an evaluation overwrites.
+            return self._aggregate.lend(mixed)
+        return mixed
+
+    def _server_callbacks(self) -> list[ServerCallback]:
+        return [callback for callback in self.callbacks.members if isinstance(callback, ServerCallback)]
 
     def _parties_to_train(self, cohort: tuple[int, ...], round_: int) -> Sequence[int]:
         """Return this rank's part of the cohort. Parties that visit from other ranks bring their state."""
@@ -216,30 +301,6 @@ class GlobalModelRounds(Rounds):
                 party_state = self._party_state.setdefault(party, {})
                 party_state.update(strategy.reconcile(before[party], delivery, self._server_state))
             self.selection.reconcile(party, delivery)
-
-    def _server_step(self, strategy: Strategy, context: Round, mixed: ExchangeResult, total: float) -> None:
-        """Apply the aggregate to the global model, identically on every rank."""
-        means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
-        self.selection.complete(means, mixed.weight / total if total else 0.0)
-        applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
-        ended = context.updated(counted=mixed.counted, applied=applied)
-        shared = self.params
-        if self.model.shared != self.model.n:
-            shared = self.params[: self.model.shared]
-
-        with ExitStack() as around:
-            if (noise := self.callbacks.find(CodecNoise)) is not None:
-                around.enter_context(noise.around_server_step(self.params))
-            around.enter_context(self.spans("decode"))
-            if strategy.gradient_only:
-                around.enter_context(preserve_values(self._without_gradient(mixed.buffers)))
-            if self.additive:
-                mixed.buffers["update"].mul_(ended.share)
-            with_round(strategy, ended).apply(shared, mixed.buffers, self._server_state)
-            if STATISTICS in mixed.buffers:
-                statistics = self.params[self.model.trainable :]
-                statistics.lerp_(mixed.buffers[STATISTICS], self.scheduler.statistics_rate(ended))
-        self.callbacks.after_server_step(self.params, ended)
 
     def _senders(self, cohort: tuple[int, ...]) -> frozenset[int]:
         """Return the parties that met the deadline and sent an update."""
@@ -435,10 +496,11 @@ class GlobalModelRounds(Rounds):
         self._aggregate.reclaim()
         with loading_weights(self.model.module):
             self.model.load(self.params)
-        guard = self.callbacks.find(OpenedRounds)
-        if guard is None:
-            return self.evaluator()
-        return guard.evaluate(self.evaluator)
+        for callback in self._server_callbacks():
+            scores = callback.evaluate(self.evaluator)
+            if scores is not None:
+                return scores
+        return self.evaluator()
 
     def state(self) -> RoundState:
         """Return the registered state, listing every party that has trained even if it is stateless."""
