@@ -126,7 +126,7 @@ class ConstantBuffer:
         self.slot = slot
         self._tensor = slot.tensor
         self._version = _version(slot.tensor)
-        self._digest = _digest(slot.tensor)
+        self._digest = checksum(slot.tensor)
 
     def require_unchanged(self) -> None:
         """Raise ModelError if the buffer's contents differ from those at construction."""
@@ -134,7 +134,7 @@ class ConstantBuffer:
         version = _version(tensor)
         if tensor is self._tensor and version == self._version:
             return
-        if _digest(tensor) != self._digest:
+        if checksum(tensor) != self._digest:
             raise ModelError(
                 f"buffer {self.slot.name} has changed, but it is treated as constant because no first pass "
                 "has changed it. If it marks an initialisation, call the model once in the function that "
@@ -149,8 +149,12 @@ def _version(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def _digest(tensor: Tensor) -> int:
-    return zlib.crc32(as_bytes(tensor).cpu().numpy().data)
+def checksum(tensor: Tensor, previous: int = 0) -> int:
+    """Return the CRC-32 of a tensor's bytes, continuing from the checksum of the ``previous`` tensors.
+
+    The saved states of ``FedAvg`` and ``DiLoCo`` hold such values, so the formula must not change.
+    """
+    return zlib.crc32(as_bytes(tensor).cpu().numpy().data, previous)
 
 
 def as_bytes(tensor: Tensor) -> Tensor:

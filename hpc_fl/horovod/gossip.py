@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
-from zlib import crc32
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +19,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import FP16, Codec
-from hpc_fl.core.slots import as_bytes
+from hpc_fl.core.slots import checksum
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.topology import exponential, one_peer_exponential, ring, torus
 from hpc_fl.gossip.training import keeps_state
@@ -70,8 +69,7 @@ def _gather(engine: Engine, numbers: Iterable[int], *facts: tuple[str, object]) 
 
 def _unequal(engine: Engine, parameters: Sequence[Tensor]) -> list[Tensor]:
     """Return the parameters whose checksums differ between the ranks (collective)."""
-    checksums = (crc32(as_bytes(param.cpu()).numpy().data) for param in parameters)
-    gathered = _gather(engine, checksums)
+    gathered = _gather(engine, map(checksum, parameters))
     return [param for param, distinct in zip(parameters, gathered, strict=True) if len(distinct) > 1]
 
 

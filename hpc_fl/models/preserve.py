@@ -1,6 +1,5 @@
 """Undo what a trial pass does to a module's tensors, without keeping copies of them on a GPU."""
 
-import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -11,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.multidevice import parts_of
-from hpc_fl.core.slots import as_bytes, named_tensors
+from hpc_fl.core.slots import as_bytes, checksum, named_tensors
 from hpc_fl.models.deferred import DeferredTensor, materialize
 
 Digest = tuple[tuple[int, ...], torch.dtype, int]
@@ -62,11 +61,11 @@ def state_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 def digest(tensor: Tensor) -> Digest:
     """Summarise a tensor's values. Unlike its version counter, this shows writes through ``.data`` too."""
-    checksum = 0
+    crc = 0
     if _has_values(tensor):
         for part in parts_of(tensor):
-            checksum = zlib.crc32(_bytes_on_host(part).numpy().data, checksum)
-    return tuple(tensor.shape), tensor.dtype, checksum
+            crc = checksum(_bytes_on_host(part), crc)
+    return tuple(tensor.shape), tensor.dtype, crc
 
 
 def digest_in_place(tensor: Tensor) -> Digest:

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
-from zlib import crc32
 
 import numpy as np
 import torch
@@ -15,6 +14,7 @@ from hpc_fl.collectives.reduction import Ranks, transport_of
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.slots import checksum
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError, few
 from hpc_fl.exchange import Transforms
@@ -89,7 +89,7 @@ class PerStep(FixedOptions):
 
 def ranks_differing_from_root(values: Tensor, transport: Transport) -> list[int]:
     """Return the ranks whose ``values`` differ from rank 0's, by checksum. Every rank must call this."""
-    digests = allgather_integers(transport, crc32(values.cpu().numpy().data))
+    digests = allgather_integers(transport, checksum(values))
     return np.flatnonzero(digests != digests[0]).tolist()
 
 

@@ -1,4 +1,8 @@
-"""Communication across islands: start-up checks that the islands match, and the transport of each shard."""
+"""Communication across islands: start-up checks that the islands match, and the transport of each shard.
+
+An *island* is the ranks that train one model together. A rank *leads* if it is the first replica of its
+shard. Only those ranks exchange updates with other islands.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,10 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.slots import checksum
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.optimizers.diloco.island import Island
-from hpc_fl.optimizers.diloco.local_shard import checksum
 
 
 class Description(NamedTuple):
@@ -118,17 +122,20 @@ class AcrossIslands:
         self._ledger = ledger
         self.weight = 1.0
 
+        # The largest of its ranks' random numbers identifies an island.
         [island_id] = island.max(randbits(62))
         table = allgather_integers(ranks, island_id, island.shard, island.leads, *description).tolist()
         members = [_Member(row[0], row[1], row[2], Description(*row[3:])) for row in table]
         self._check(members)
 
+        # If ``ranks`` holds whole islands, split it by shard. The colour 0 takes the ranks that do not lead.
         if len({(member.shard, member.leads) for member in members}) > 1:
             ranks = ranks.split(island.shard + 1 if island.leads else 0)
         self.transport = ranks if island.leads else solo()
 
     def max(self, *numbers: int) -> list[int]:
         """Return the elementwise maximum over all ranks of all islands. Every rank must call this."""
+        # ``_ranks`` may reach only one rank of each island, so the island reduces before and after.
         across = allgather_integers(self._ranks, *self.island.max(*numbers)).max(0)
         return self.island.max(*across.tolist())
 
@@ -138,6 +145,7 @@ class AcrossIslands:
 
     def highest(self, **own: float) -> dict[str, float]:
         """Return the :meth:`vote` on named flags and numbers, which may be floats."""
+        # A vote takes integers, so each float is sent as an integer that has the same order.
         votes = self.vote(*_ordered(np.array([*own.values()], np.float64).view(np.int64)).tolist())
         return dict(zip(own, _ordered(np.array(votes, np.int64)).view(np.float64).tolist(), strict=True))
 
@@ -152,14 +160,17 @@ class AcrossIslands:
 
     def agree(self, number: int) -> bool:
         """Return whether all ranks of all islands have the same ``number``. Every rank must call this."""
+        # The maximum and the negated minimum cancel only if all numbers are equal.
         return not sum(self.vote(number, -number))
 
     def differ(self, hashes: Sequence[int], *, replicas: bool = True) -> list[int]:
         """Return for each hash whether the islands, or their ``replicas``, differ in a shard (collective)."""
         if not hashes:
             return []
-        first = self.island.from_leader(torch.tensor(hashes)).tolist() if replicas else hashes
-        return self.island.max(*map(int, (self._gather(*hashes) != np.array(first)).any(0)))
+        reference = self.island.from_leader(torch.tensor(hashes)).tolist() if replicas else hashes
+        # A leader gathers all islands' hashes (islands, hashes). Any other replica gathers only its own.
+        differs = (self._gather(*hashes) != np.array(reference)).any(0)
+        return self.island.max(*map(int, differs))
 
     def shard_mean(self, values: Tensor, *, counts: bool) -> Tensor:
         """Return the mean of a shard's ``values`` over the islands. Every rank must call this.
@@ -171,6 +182,7 @@ class AcrossIslands:
         # 0: not finite; 1: finite; 2: finite and counted. Only the highest priority enters the mean.
         priority = int(self.island.all_finite(values)) * (1 + (counts and self.weight > 0))
         weight = np.float64(self.weight or 1.0)
+        # Only integers are gathered, so the weight is sent as its bits.
         checksums, priorities, weights = self._gather(
             checksum(values), priority, int(weight.view(np.int64))
         ).T
@@ -200,9 +212,12 @@ class AcrossIslands:
         return _finite_mean(values.double(), self.island.sum_).float() if len(values) else values
 
     def _check(self, members: Sequence[_Member]) -> None:
+        """Raise ConfigError on all ranks, for the most basic problem that any rank finds (collective)."""
+        # All ranks of this island must be connected to the same set of islands.
         reached = digest(sorted({member.island for member in members}))
         highest, negated_lowest = self.island.max(reached, -reached)
 
+        # All ranks with this rank's shard must start from the same weights as the first of them.
         first = next(rank for rank, member in enumerate(members) if member.shard == self.island.shard)
         differing = [
             rank

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, compress, pairwise
 from typing import Final
-from zlib import crc32
 
 import torch
 from torch import Tensor, nn
@@ -14,7 +13,7 @@ from torch import Tensor, nn
 from hpc_fl.compression.arrays import CHUNK, chunks
 from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import parts_of
-from hpc_fl.core.slots import Slot, as_bytes, running_statistics
+from hpc_fl.core.slots import Slot, checksum, running_statistics
 from hpc_fl.errors import ModelError
 from hpc_fl.optimizers.diloco.words import DILOCO, Words
 from hpc_fl.optimizers.dtensors import fsdp_units, is_dtensor, local_part
@@ -278,11 +277,6 @@ class LocalShard:
         """Drop FSDP2's gathered parameters, which hide the shards and would be stale after a write."""
         for unit in self._units:
             unit.reshard()
-
-
-def checksum(tensor: Tensor) -> int:
-    """Return the CRC-32 of a tensor's bytes."""
-    return crc32(as_bytes(tensor).cpu().numpy().data)
 
 
 def _splits(tensor: Tensor) -> list[tuple[str, int]]:

@@ -1,4 +1,11 @@
-"""The outer loop of a training script, which DiLoCo and FedAvg share."""
+"""The outer loop of a training script, which DiLoCo and FedAvg share.
+
+An *island* is the ranks that train one model together. The *streams* hold the global model, and send and
+apply its *fragments* on a schedule. Before each send, the islands hold a *roll call*: a small vote that gives
+every rank the maximum of each field of :class:`Roll`, such as whether an island is finishing. An island that
+has ended early is *idle*, but still takes part in the others' outer steps. :class:`Start` watches for weights
+that the script loads before its first step, which must not count as an update.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +22,7 @@ from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.group.departure import HAS_FINISHED
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.slots import as_bytes
+from hpc_fl.core.slots import as_bytes, checksum
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange import Exchange
@@ -23,7 +30,7 @@ from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, Description, 
 from hpc_fl.optimizers.diloco.correction import Correction
 from hpc_fl.optimizers.diloco.exchange import close_exchange
 from hpc_fl.optimizers.diloco.island import island_of
-from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.repair import replace_non_finite
 from hpc_fl.optimizers.diloco.start import Start, adopt_loaded
@@ -125,6 +132,7 @@ class OuterLoop(ABC):
         shard = self._shard
         leads = self._island.leads
         names = shard.padded_fragments(self.fragments, shard.parameters)
+        # Only the first replica of a shard holds the global model. The others get fragments of length 0.
         bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
         fragments = [
             Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
@@ -196,16 +204,22 @@ class OuterLoop(ABC):
         return self._streams.meet(step, {}, step, self._transport.size)
 
     def _agree_on_step(self, step: int) -> bool:
-        """Call the islands that have ended to ``step``, and return whether the global model has changed."""
+        """Hold the roll call of ``step`` and act on it. Return whether that has changed the global model.
+
+        The roll call also tells the islands that wait in :meth:`finish` to take part in this step.
+        """
         if self._ended_at is None:
             self._shard.require_no_new_parameters()
 
         uses = self._watch.uses()
         own_roll = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
         own_roll = own_roll._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt(step))
-        while (roll := self._call_roll(own_roll)).finishing:
-            pass  # Those islands have learnt the step, and answer the next call from it.
+        # A finishing island learns the step from one call, catches up, and answers the next from that step.
+        roll = self._call_roll(own_roll)
+        while roll.finishing:
+            roll = self._call_roll(own_roll)
 
+        # Deal with loaded weights, with NaN, and with parameters that were frozen or unfrozen.
         if start := self._step_watch.start:
             start.is_compared = True
         if roll.loaded:
@@ -234,11 +248,14 @@ class OuterLoop(ABC):
         buffers = self._streams.local_buffers()
         if roll.spoilt:
             names = [*buffers, *filter(shard.can_average, frozen.names())]
+            # Only a tensor that training has changed can have been spoilt by it.
             changed = {*shard.statistics, *filter(shard.changed_buffers().get, buffers), *frozen.changed()}
+            # If no island can restore a tensor and all are stuck (excluded, or ended), that is an error.
             is_stuck = self.excluded or bool(roll.step and self._ended_at is not None)
             replace_non_finite(names, changed, shard, self._across, is_stuck=is_stuck)
 
-        if {*shard.statistics} & {*buffers}:  # FedAvg's streams restore their own.
+        # Remember the last finite running statistics, as a fallback. FedAvg's streams restore their own.
+        if {*shard.statistics} & {*buffers}:
             now = shard.read(shard.statistics)
             self._statistics = now.where(now.isfinite(), self._statistics)
             if roll.spoilt:
@@ -264,6 +281,7 @@ class OuterLoop(ABC):
             The parameters that were averaged, because they were frozen or unfrozen.
         """
         shard = self._shard
+        # ``averaged`` maps each name to whether this island's values count in its mean.
         trained, averaged = vote_on_parameters(self._across, own, shard.parameters, idle=idle)
         selection_changes = trained != shard.parameters
         if selection_changes:
@@ -271,6 +289,7 @@ class OuterLoop(ABC):
             self._streams.idle = idle
             self._streams.apply_in_flight()
 
+        # Average each parameter that enters or leaves the selection, unless the islands already agree on it.
         frozen = [name for name in averaged if name not in shard.parameters]
         equal = {*frozen} - {*self._differing(frozen)}  # such as a base model that all have loaded
         for name, counts in averaged.items():
@@ -278,6 +297,7 @@ class OuterLoop(ABC):
                 self._average(name, counts=counts)
 
         if selection_changes:
+            # The parameters that stay keep their global values, momentum and residuals in the new streams.
             states = self._streams.outer_states()
             self._select(trained)
             self._streams.take_over(states)
@@ -347,6 +367,7 @@ class OuterLoop(ABC):
         """Take part in the steps of the islands that still train, and then merge the models."""
         was_loaded = self._was_only_loaded() or self._watch.was_overwritten()
         self._ended_at, own_model = self._island.max(self.steps, int(not was_loaded))
+        # Each pass catches up with a step that other islands are taking, until 0 says that all have ended.
         while step := self._repeated(partial(self._merge_or_wait, self.steps, own_model=own_model)):
             while self.steps < step:
                 self._take_step()
@@ -370,12 +391,15 @@ class OuterLoop(ABC):
         uses = self._watch.uses(final=True)
         own_roll = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
         own_roll = own_roll._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt())
+        # An island that still trains may call consensus(), whose collective this island must join.
         while (roll := self._call_roll(own_roll)).consensus:
             self._mean_statistics()
         if roll.step:
             return roll.step
 
         shard = self._shard
+        # All islands have ended. If all have loaded the same weights, these become the global model.
+        # Otherwise their remaining changes are merged in a last exchange.
         idle = self._ended_at < roll.last
         loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
         if loaded:
@@ -425,7 +449,8 @@ class OuterLoop(ABC):
             entries[LOCAL_WORK] = self._step_watch.state()
 
         # A new state has neither entry, which torch.distributed.checkpoint would miss in an earlier one.
-        if self.steps and any(flags := [*self._shard.changed_buffers().values()]):
+        flags = [*self._shard.changed_buffers().values()] if self.steps else []
+        if any(flags):
             entries[CHANGED_BUFFERS] = torch.tensor(flags)
         if (start := self._step_watch.start) and start.has_trained and start.loaded is not None:
             entries[LOADED] = start.loaded
@@ -461,7 +486,11 @@ class OuterLoop(ABC):
         """Return a watch for loaded weights, unless the saved model may hold work that has yet to be sent."""
         work = self._step_watch.work
         # torch.distributed.checkpoint may have taken one step, with a learning rate of 0.
-        has_work = self.steps % self.every or work.steps > (work.lr == 0) or state["due"][:, 0].any()
+        harmless_steps = 1 if work.lr == 0 else 0
+        # There is unsent work in mid-round, after optimiser steps, or while a fragment is due.
+        has_work = self.steps % self.every or work.steps > harmless_steps or state["due"][:, 0].any()
+
+        # In these cases, an island's model may differ from the global model even at the end of a round.
         streams = self._streams
         keeps_own = self.fragments > 1 or streams.local or streams.strategy.blend or self._transport.size == 1
         if LOADED not in state and (has_work or (self.steps and keeps_own)):

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from hpc_fl.optimizers.diloco.local_shard import checksum
+from hpc_fl.core.slots import checksum
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 
@@ -81,6 +81,7 @@ def adopt_loaded(start: Start | None, streams: IslandStreams) -> bool:
         streams.restart_from(values)
         return True
 
+    # The islands differ, so their changes count as updates. Warn, unless the changes are rounding errors.
     # A sharpness-aware step perturbs the weights, and restores them only up to rounding.
     held = streams.shard.held_parameters()
     rounding = max((torch.finfo(held[name].dtype).eps for name in streams.shard.parameters), default=0)

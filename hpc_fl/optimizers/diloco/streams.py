@@ -1,4 +1,9 @@
-"""Streaming DiLoCo's schedule, applied to this rank's shard of an island's model."""
+"""Streaming DiLoCo's schedule, applied to this rank's shard of an island's model.
+
+An *island* is the ranks that train one model together. A *fragment* is a group of parameters that is sent on
+its own schedule, and its ``due`` is the step that applies the result. A rank *leads* if it is the first
+replica of its shard.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +21,12 @@ from torch.optim import Optimizer
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.core.slots import checksum
 from hpc_fl.core.state import PartyStates, substate
 from hpc_fl.exchange import Updates
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.correction import Correction
-from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.repair import reset_optimizers
 from hpc_fl.optimizers.diloco.state import UNSENT
@@ -192,6 +198,10 @@ class IslandStreams(Streams):
         return island.from_leader(self.agreed if island.leads else self.shard.empty(self.shard.parameters))
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
+        """Yield the island's change of a fragment since the global model, or nothing if it does not count.
+
+        An island whose change is not finite is reset to the global model.
+        """
         island = self.across.island
         names = self.names[fragment]
         change = fragment.exchange.workspace("update")
@@ -203,6 +213,7 @@ class IslandStreams(Streams):
             self._compared = True
             self._warn_if_identical(change)
 
+        # An island that has ended and has no change left must not dilute the mean with zeros.
         if self.idle and not island.max(int(change.any()))[0]:
             return
         if self._admit(change):
@@ -258,6 +269,7 @@ class IslandStreams(Streams):
         island = self.across.island
         shard = self.shard
         names = self.names[fragment]
+        # If the island's own values enter the result, replicas that differ must first agree on them.
         keeps_own = self.local or bool(self.strategy.blend and not self.idle)
         if keeps_own and (mean := self._mean_of_differing_replicas(names)) is not None:
             shard.write(names, mean)
@@ -267,7 +279,8 @@ class IslandStreams(Streams):
         elif island.leads:
             self._apply_dense(fragment, blends=keeps_own)
 
-        # Without a delay, the island's own values have not changed since they were checked for sending.
+        # Own values that became non-finite during the delay have spoilt the merge, so take the global ones.
+        # Without a delay, they have not changed since they were checked for sending.
         if keeps_own and self.strategy.delay:
             finite = island.all_finite(shard.extremes(names if island.leads else ()))
             if island.leads and not finite:
@@ -313,6 +326,8 @@ class IslandStreams(Streams):
         edges = torch.searchsorted(indices, indices.new_tensor([0, *(place.stop for place in places)]))
         blocks = zip(self.shard.edit(names), places, pairwise(edges.tolist()), strict=True)
         for block, place, (first, last) in blocks:
+            # ``merged`` holds the global values at the block's updated elements. Without momentum, the outer
+            # step is taken here, on those elements alone.
             offsets = indices[first:last].long() - place.start
             merged = global_values[place].index_select(0, offsets)
             if not strategy.momentum:
