@@ -24,8 +24,9 @@ from hpc_fl.exchange import GossipExchange
 from hpc_fl.exchange.gossip import PendingMixing
 from hpc_fl.gossip import DenseMixer, Mixer
 from hpc_fl.gossip.drift import DriftWatch
+from hpc_fl.gossip.rules import RULES, GossipRun
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.gossip.training import FEW_STEPS, RULES, Choice, GossipRun, TrainingMixers, choose, warnings_of
+from hpc_fl.gossip.training import FEW_STEPS, Choice, TrainingMixers, choose, warnings_of
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 
@@ -112,6 +113,7 @@ class NeighbourGossip:
         if self._has_begun:
             return
         self._has_begun = True
+        # A method that a rule has chosen may depend on the momentum, which is known only now.
         if self._choice.rule is not None and not self._is_restored:
             on_any_rank = np.array([local_momentum], np.int64)
             self._transport.allreduce(on_any_rank, "max")
@@ -178,7 +180,7 @@ class NeighbourGossip:
         self._drift.before_mixing(own.model, update, self.rate)
         self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, valid))
         if self.strategy.overlap:
-            self.wait()
+            self.wait()  # The copies of the last round's model were mixed during the local steps.
         else:
             self._exchange.mix(self._rows, number)
         self.strategy.after_mixing(own, self._copies[MODEL][0], self.rate)
@@ -198,6 +200,7 @@ class NeighbourGossip:
         if now.isfinite().all():
             self._statistics.copy_(now)
         row = self._statistics[None]
+        # As in push-sum, mix the values times the old weight, and divide by the new one.
         self._exchange.mix({STATISTICS: row.mul_(mass)}, number)
         now.copy_(row.div_(self.strategy.mass(self._own))[0])
 
@@ -243,6 +246,7 @@ class NeighbourGossip:
         if prefix != _UNNAMED or every is None or self._plain.models.step is not None:
             return prefix, self._choice
 
+        # The state is of a release that did not name its method, so repeat that release's choice.
         earlier_run = replace(self._run, local_momentum=every < FEW_STEPS, is_earlier=True)
         models = choose(earlier_run).unrotated().models
         others = replace(models, method="choco") if models.method == "lookahead" else models

@@ -17,11 +17,11 @@ from hpc_fl.engine.assemble.parts import make_decentralised
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.gossip import ClippedMixer, DenseMixer, HierarchicalMixer, Mixer, PairwiseMixer, Placement
+from hpc_fl.gossip.rules import GossipRun
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.gossip.training import (
     FEW_STEPS,
     Choice,
-    GossipRun,
     TrainingMixers,
     choose,
     momentum_lasts,
@@ -81,6 +81,8 @@ def _mixer_of(
     section = context.config.exchange
     encoded = length > 1 and name != STATISTICS
     codec = make_codec(section.codec, context.model, config.seed) if encoded else Identity()
+    # Everything is clipped but single helper numbers, such as push-sum's mass. A model of one parameter is no
+    # such number.
     clipped = encoded or name == STATISTICS or (length == context.model.shared == 1 and name != MASS)
     if section.gossip.radius is not None and clipped:
         return partial(ClippedMixer, codec=codec, radius=section.gossip.radius)
@@ -95,6 +97,10 @@ def _mixer_of(
 
 
 def _run_of(config: Config, codec: Codec, n: int, schedule: Schedule, *, is_earlier: bool) -> GossipRun:
+    """Describe a run for the rules that choose its gossip method, with ``is_earlier`` as older releases did.
+
+    ``lasts`` says whether the local optimiser's momentum outlasts a round.
+    """
     steps = config.training.steps
     optimizer = config.training.optimizer
     is_earlier = is_earlier or config.exchange.gossip.method == "lookahead"
@@ -137,6 +143,7 @@ def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, s
     run, choice = _choice_of(context, schedule, context.model.shared)
     if choice.rule is None or run.n <= 1:
         return {}
+    # Compare the rule's choice with what a user would get by naming its method.
     earlier = _run_of(context.config, run.codec, run.n, schedule, is_earlier=True)
     plain = choose(earlier, str(choice.models.method), context.config.exchange.gossip.step)
     has_others = bool(make_decentralised(context.config).travels(run.n))
