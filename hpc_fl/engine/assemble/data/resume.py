@@ -15,34 +15,11 @@ from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo, flags_of_format
 from hpc_fl.engine.rundir import ASKS_OWN_CODEC, FROZEN_NORMS, RunDir
 
-_PRIVATE_SPLITS_SINCE: Final = 4
-"""The first run format in which differential privacy changes the train/test split."""
-_DROPS_INNER_STATE_SINCE: Final = 5
-_FILLS_MERGED_CELLS_SINCE: Final = 6
-_AVERAGES_ALL_STATISTICS_SINCE: Final = 6
-_KEEPS_FLOAT64_SINCE: Final = 7
-_MONITORS_OWN_MODELS_SINCE: Final = 7
-_SAMPLES_SCORES_SINCE: Final = 7
-_FOLLOWS_GRAPH_SINCE: Final = 7
-_NAMES_GOSSIP_RULES_SINCE: Final = 8
-_SEPARATES_FROZEN_SINCE: Final = 8
-_WEIGHS_MICROBATCHES_SINCE: Final = 8
-_KEEPS_ADAFACTOR_SINCE: Final = 8
-_READS_NUMERIC_ANSWERS_SINCE: Final = 8
-_SIZES_GROUPS_SINCE: Final = 8
-"""The first format whose runs size a vmap group by the memory of its GPU."""
-_MATCHES_NODE_NAMES_SINCE: Final = 8
 _STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
-"""By ``exchange.levels``."""
-_SEPARATES_WINDOWS_SINCE: Final = 9
-_LONG_SHIFT_SINCE: Final = 11
-_EXACT_TENSORS_SINCE: Final = 11
-_BOUNDS_DILOCO_SINCE: Final = 12
-_STEPS_EXACT_PLAINLY_SINCE: Final = 12
-_ENCODES_ALL_SIGNS_SINCE: Final = 12
+"""The first run format with step-ahead error feedback, for each value of ``exchange.levels``."""
 
 
 def read_resume_info(
@@ -61,55 +38,47 @@ def read_resume_info(
         data_hooks().require_same_reading(first, own, config)
 
     def kept() -> list[Any]:
-        parties: tuple[list[str], int] = [], 0
+        parties: tuple[list[str], int] = [], 0  # The names of the parties, and the number of classes.
         if allows_absent_sites(config):
             parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
-        since = first.facts().get("format", 3) if began else FORMAT
+        # Run folders up to format 3 do not record their format.
+        run_format = first.facts().get("format", 3) if began else FORMAT
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
         trains_all_norms = began and not first.facts().get(FROZEN_NORMS)
         asks_codec = not began or ASKS_OWN_CODEC in first.facts()
-        return [recipe, *parties, since, began, first.predates_model_guard(), trains_all_norms, asks_codec]
+        unguarded = first.predates_model_guard()
+        return [recipe, *parties, run_format, began, unguarded, trains_all_norms, asks_codec]
 
     def own_recipe(party: str) -> Preprocessing | None:
-        paths = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
-        return data_hooks().load_preprocessing(paths[0].read_text()) if paths else None
+        for folder in (first, own):
+            path = folder.recipe_of(party)
+            if path.exists():
+                return data_hooks().load_preprocessing(path.read_text())
+        return None
 
+    # Rank 0 reads its folder, and tells the others.
     stored = on_root(declare(transport, RESUME_STATE), kept)
-    recipe, names, classes, since, began, unguarded, trains_all_norms, asks_codec = stored
+    recipe, names, classes, run_format, began, unguarded, trains_all_norms, asks_codec = stored
     uncompensated = isinstance(config.exchange.codec, Custom) and not asks_codec
-    shared = data_hooks().load_preprocessing(recipe) if recipe else None
+    predates_step_ahead = run_format < _STEPS_AHEAD_SINCE[config.exchange.levels]
+
+    flags = flags_of_format(run_format)
+    if unguarded:
+        flags["shares_frozen"] = True
+    if config.data.name != "text":
+        flags["drops_numeric_answers"] = False
     return ResumeInfo(
-        shared,
-        own_recipe,
-        tuple(names),
-        classes,
-        legacy_split=since < _PRIVATE_SPLITS_SINCE,
+        recipe=data_hooks().load_preprocessing(recipe) if recipe else None,
+        own=own_recipe,
+        parties=tuple(names),
+        classes=classes,
         resumed=began,
         unguarded=unguarded,
-        replicates_inner_state=since < _DROPS_INNER_STATE_SINCE,
-        blank_merged_cells=since < _FILLS_MERGED_CELLS_SINCE,
-        statistics_from_trial=since < _AVERAGES_ALL_STATISTICS_SINCE,
-        rounds_float64=since < _KEEPS_FLOAT64_SINCE,
-        monitors_mean_model=since < _MONITORS_OWN_MODELS_SINCE,
         trains_all_norms=trains_all_norms,
-        scores_all_samples=since < _SAMPLES_SCORES_SINCE,
-        earlier_gossip=since < _FOLLOWS_GRAPH_SINCE,
-        unnamed_gossip_rules=since < _NAMES_GOSSIP_RULES_SINCE,
-        shares_frozen=unguarded or since < _SEPARATES_FROZEN_SINCE,
-        weighs_by_size=since < _WEIGHS_MICROBATCHES_SINCE,
-        resets_adafactor=since < _KEEPS_ADAFACTOR_SINCE,
-        drops_numeric_answers=since < _READS_NUMERIC_ANSWERS_SINCE and config.data.name == "text",
-        unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
-        fixed_groups=since < _SIZES_GROUPS_SINCE,
-        earlier_windows=since < _SEPARATES_WINDOWS_SINCE,
-        starts_from_global_model=since < _STEPS_AHEAD_SINCE[config.exchange.levels] or uncompensated,
+        starts_from_global_model=predates_step_ahead or uncompensated,
         uncompensated=uncompensated,
-        usual_shift=since < _LONG_SHIFT_SINCE,
-        encodes_all=since < _EXACT_TENSORS_SINCE,
-        overshoots=since < _BOUNDS_DILOCO_SINCE,
-        extrapolates_exact=since < _STEPS_EXACT_PLAINLY_SINCE,
-        exact_under_signs=since < _ENCODES_ALL_SIGNS_SINCE,
+        **flags,
     )
 
 

@@ -1,86 +1,87 @@
 """The facts that a resumed run keeps from its beginning."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, fields
+from typing import Annotated, Any, Final, NamedTuple, get_args
 
 from hpc_fl.data.local import Preprocessing
 
 
+class _BeforeFormat(NamedTuple):
+    """Marks a flag that is set for every run whose format is below ``number``."""
+
+    number: int
+
+
 @dataclass(frozen=True)
 class ResumeInfo:
-    """The preprocessing, parties and split with which a resumed run began.
+    """The preprocessing, parties and split with which a resumed run began, and its release's behaviour.
 
-    Attributes:
-        recipe: The preprocessing that all sites share, if any.
-        own: Returns the preprocessing of the columns that only the named party has, if any.
-        parties: The names of the earlier parties. They keep their ids, even if some are absent now.
-        classes: The earlier number of classes, or 0.
-        legacy_split: The run began before format 4, and keeps that release's reading of cells and its split,
-            which was the same with and without differential privacy.
-        resumed: The run has read its data before.
-        unguarded: The run began in a release that did not keep private rows out of the model.
-        replicates_inner_state: The run began in a release that always replicated optimiser state.
-        blank_merged_cells: The run began in a release that read merged cells of workbooks as empty.
-        statistics_from_trial: The run began in a release that, with ``training.local`` too, averaged only
-            the running statistics that the trial pass changed.
-        rounds_float64: The run began in a release that rounded all inputs to float32.
-        monitors_mean_model: The run began in a release that, by default, stopped a personalised run and chose
-            its best checkpoint by the mean of the parties' models.
-        trains_all_norms: The run began without a normalisation layer that stays in evaluation mode.
-        scores_all_samples: The run began in a release that scored a party on all its samples or on none.
-        earlier_gossip: The run began in a release that placed parties without regard to the graph, and whose
-            top-k gossip did not rotate.
-        unnamed_gossip_rules: The run began before the rules of compressed gossip had names.
-        shares_frozen: The run began in a release whose parties shared a frozen parameter that changes.
-        weighs_by_size: The run began in a release that weighted a custom loss's micro-batches by size.
-        resets_adafactor: The run began in a release that never kept Adafactor's state between rounds.
-        drops_numeric_answers: The run began in a release that read only prompts if the answers were numbers.
-        unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
-        fixed_groups: The run began in a release whose vmap groups did not follow a GPU's memory.
-        earlier_windows: The run began in a release that held out random windows of text, and kept all the
-            windows of a shuffled role.
-        starts_from_global_model: The run began in a release that gave it no step-ahead error feedback.
-        uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
-        usual_shift: The run began in a release in which DiLoCo started no further ahead than others.
-        encodes_all: The run began in a release that had no default for ``exchange.exact``.
-        overshoots: The run began in a release in which DiLoCo with Adam started up to 2 residuals ahead, and
-            extrapolated beyond the stable limit.
-        extrapolates_exact: The run began in a release that also extrapolated the tensors that bypass the
-            codec.
-        exact_under_signs: The run began in a release that gave ``exchange.exact`` its default under signSGD.
+    A stored run resumes as it began. So when a release changes what a run computes, it raises the format of
+    the run folders, and adds a flag here that keeps the earlier behaviour. The docstring of a flag with
+    ``_BeforeFormat(n)`` says what the releases before format n did.
     """
 
     recipe: Preprocessing | None = None
+    """The preprocessing that all sites share, if any."""
     own: Callable[[str], Preprocessing | None] = lambda _: None
+    """Returns the preprocessing of the columns that only the named party has, if any."""
     parties: tuple[str, ...] = ()
+    """The names of the earlier parties. They keep their ids, even if some are absent now."""
     classes: int = 0
-    legacy_split: bool = False
+    """The earlier number of classes, or 0."""
+    legacy_split: Annotated[bool, _BeforeFormat(4)] = False
+    """Those releases read cells differently, and their split did not depend on differential privacy."""
     resumed: bool = False
+    """The run has read its data before."""
     unguarded: bool = False
-    replicates_inner_state: bool = False
-    blank_merged_cells: bool = False
-    statistics_from_trial: bool = False
-    rounds_float64: bool = False
-    monitors_mean_model: bool = False
+    """The run began in a release that did not keep private rows out of the model."""
+    replicates_inner_state: Annotated[bool, _BeforeFormat(5)] = False
+    """Those releases always replicated optimiser state."""
+    blank_merged_cells: Annotated[bool, _BeforeFormat(6)] = False
+    """Those releases read merged cells of workbooks as empty."""
+    statistics_from_trial: Annotated[bool, _BeforeFormat(6)] = False
+    """Even with ``training.local``, those releases averaged only the statistics that a trial changed."""
+    rounds_float64: Annotated[bool, _BeforeFormat(7)] = False
+    """Those releases rounded all inputs to float32."""
+    monitors_mean_model: Annotated[bool, _BeforeFormat(7)] = False
+    """By default, those releases judged a personalised run by the mean of the parties' models."""
     trains_all_norms: bool = False
-    scores_all_samples: bool = False
-    earlier_gossip: bool = False
-    unnamed_gossip_rules: bool = False
-    shares_frozen: bool = False
-    weighs_by_size: bool = False
-    resets_adafactor: bool = False
-    drops_numeric_answers: bool = False
-    unnamed_nodes: bool = False
-    fixed_groups: bool = False
-    earlier_windows: bool = False
+    """The run began without a normalisation layer that stays in evaluation mode."""
+    scores_all_samples: Annotated[bool, _BeforeFormat(7)] = False
+    """Those releases scored a party on all its samples or on none."""
+    earlier_gossip: Annotated[bool, _BeforeFormat(7)] = False
+    """Those releases placed parties without regard to the graph, and did not rotate top-k gossip."""
+    unnamed_gossip_rules: Annotated[bool, _BeforeFormat(8)] = False
+    """In those releases, the rules of compressed gossip had no names."""
+    shares_frozen: Annotated[bool, _BeforeFormat(8)] = False
+    """In those releases, parties shared a frozen parameter that changes."""
+    weighs_by_size: Annotated[bool, _BeforeFormat(8)] = False
+    """Those releases weighted a custom loss's micro-batches by size."""
+    resets_adafactor: Annotated[bool, _BeforeFormat(8)] = False
+    """Those releases never kept Adafactor's state between rounds."""
+    drops_numeric_answers: Annotated[bool, _BeforeFormat(8)] = False
+    """Those releases read only prompts if the answers were numbers."""
+    unnamed_nodes: Annotated[bool, _BeforeFormat(8)] = False
+    """Those releases did not match a graph file's nodes to parties by name."""
+    fixed_groups: Annotated[bool, _BeforeFormat(8)] = False
+    """In those releases, vmap groups did not follow a GPU's memory."""
+    earlier_windows: Annotated[bool, _BeforeFormat(9)] = False
+    """Those releases held out random windows of text, and kept all the windows of a shuffled role."""
     starts_from_global_model: bool = False
+    """The run began in a release that gave it no step-ahead error feedback."""
     uncompensated: bool = False
-    usual_shift: bool = False
-    encodes_all: bool = False
-    overshoots: bool = False
-    extrapolates_exact: bool = False
-    exact_under_signs: bool = False
+    """The run has a user's codec, and began in a release that gave those no extrapolation."""
+    usual_shift: Annotated[bool, _BeforeFormat(11)] = False
+    """In those releases, DiLoCo started no further ahead than other strategies."""
+    encodes_all: Annotated[bool, _BeforeFormat(11)] = False
+    """Those releases had no default for ``exchange.exact``."""
+    overshoots: Annotated[bool, _BeforeFormat(12)] = False
+    """In those releases, DiLoCo with Adam started up to 2 residuals ahead, and extrapolated too far."""
+    extrapolates_exact: Annotated[bool, _BeforeFormat(12)] = False
+    """Those releases also extrapolated the tensors that bypass the codec."""
+    exact_under_signs: Annotated[bool, _BeforeFormat(12)] = False
+    """Those releases gave ``exchange.exact`` its default under signSGD."""
 
     @property
     def reads_as_earlier(self) -> bool:
@@ -90,3 +91,13 @@ class ResumeInfo:
 
 NEW_RUN: Final = ResumeInfo()
 """The value for a new run."""
+
+
+def flags_of_format(run_format: int) -> dict[str, Any]:
+    """Return the values, by name, of those flags of :class:`ResumeInfo` that follow from a run's format."""
+    flags = {}
+    for field in fields(ResumeInfo):
+        for annotation in get_args(field.type):
+            if isinstance(annotation, _BeforeFormat):
+                flags[field.name] = run_format < annotation.number
+    return flags
