@@ -3,15 +3,13 @@
 The sweep caches its runs in ``results/``. Delete that folder after changing the code or torch.
 """
 
-import json
 from dataclasses import dataclass
-from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
 from hpc_fl.bench.accuracy import Runs
+from hpc_fl.bench.time_to_loss.store import Store
 from hpc_fl.config import load_config
-from hpc_fl.errors import ConfigError
 
 
 @dataclass(frozen=True)
@@ -28,18 +26,10 @@ class StoredRuns(Runs):
             HpcFlError: If the run fails.
         """
         config = load_config(self.config, [f"seed={seed}", f"rounds={self.rounds}", *settings])
-        identity = {"ranks": self.ranks, "config": config.model_dump(mode="json")}
-        digest = blake2b(json.dumps(identity, sort_keys=True).encode(), digest_size=8).hexdigest()
-        path = self.folder / f"{digest}.json"
-        try:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            if not path.exists():
-                unfinished = path.with_suffix(".tmp")
-                unfinished.write_text(json.dumps(identity))  # Fails before training if it cannot be written.
-                unfinished.write_text(json.dumps({**identity, "result": super().run(seed, *settings)}))
-                unfinished.replace(path)
-            return dict(json.loads(path.read_text())["result"])
-        except OSError as error:
-            raise ConfigError(f"results: {self.folder}: {error.strerror}; give a writable folder") from error
-        except (ValueError, KeyError, TypeError) as error:
-            raise ConfigError(f"results: {path} holds no result; delete it to repeat the run") from error
+        store = Store(self.folder, {"ranks": self.ranks})
+        key = config.model_dump(mode="json")
+        store.create()
+        if store.get(key) is None:
+            store.put(key, None)  # Fail before training if the folder cannot be written.
+            store.put(key, super().run(seed, *settings))
+        return dict(store.get(key))

@@ -10,7 +10,7 @@ from typing import Any
 
 from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.compression.backends.library import find_library
-from hpc_fl.errors import HpcFlError
+from hpc_fl.errors import ConfigError
 
 
 def digest_of(files: Iterable[Path]) -> str:
@@ -41,24 +41,28 @@ class Store:
         return self.folder / f"{blake2b(text.encode(), digest_size=12).hexdigest()}.json"
 
     def create(self) -> None:
-        """Create the folder, or raise :class:`HpcFlError`."""
+        """Create the folder, or raise :class:`ConfigError`."""
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             message = f"results: cannot create {self.folder} ({error.strerror}). Choose another folder."
-            raise HpcFlError(message) from None
+            raise ConfigError(message) from None
 
     def get(self, key: Mapping[str, Any]) -> Any:
-        """Return the stored result, or None. Raise :class:`HpcFlError` if its file is damaged."""
+        """Return the stored result, or None. Raise :class:`ConfigError` if its file is damaged."""
         path = self._path(key)
         try:
             return json.loads(path.read_text())["result"]
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
-            raise HpcFlError(f"results: cannot read {path} ({error}). Delete it to measure again.") from None
+            raise ConfigError(f"results: cannot read {path} ({error}). Delete it to measure again.") from None
 
     def put(self, key: Mapping[str, Any], result: object) -> None:
         """Store a result atomically, together with the settings that it depends on."""
         text = json.dumps({"shared": self.shared, "key": key, "result": result})
-        replace_durably(self._path(key), text.encode())
+        try:
+            replace_durably(self._path(key), text.encode())
+        except OSError as error:
+            message = f"results: cannot write to {self.folder} ({error.strerror}). Choose another folder."
+            raise ConfigError(message) from None

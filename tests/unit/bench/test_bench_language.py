@@ -83,9 +83,9 @@ def test_sweep_names_a_result_or_folder_that_it_cannot_use(tmp_path: Path) -> No
     sweep(tmp_path)
     (stored,) = tmp_path.iterdir()
     stored.write_text("{")
-    with pytest.raises(ConfigError, match=f"{stored.name} holds no result"):
+    with pytest.raises(ConfigError, match=f"cannot read .*{stored.name}"):
         sweep(tmp_path)
-    with pytest.raises(ConfigError, match="give a writable folder"):
+    with pytest.raises(ConfigError, match="Choose another folder"):
         sweep(stored)
 
 
