@@ -118,6 +118,7 @@ def _accuracy(
     digits: data.Dataset, epsilon: float, grid: Sequence[Hyperparameters], tuning: range, seeds: range
 ) -> Record:
     def measure(trainer: Trainer) -> tuple[float, str]:
+        # Choose the setting on the tuning seeds, and measure it on others, so that luck does not count.
         best = max(grid, key=lambda one: fmean(trainer(digits, epsilon, one, seed) for seed in tuning))
         results = [trainer(digits, epsilon, best, seed) for seed in seeds]
         return fmean(results), f"{best}; standard error {pstdev(results) / sqrt(len(results)):.2f}"
@@ -129,6 +130,7 @@ def _accuracy(
         accuracy,
         f"Opacus ({opacus_setting})",
         opacus_accuracy,
+        # A record's target is a ratio to its baseline.
         (opacus_accuracy - MARGIN) / opacus_accuracy,
         holds=accuracy >= opacus_accuracy - MARGIN,
         unit="%",
@@ -198,7 +200,7 @@ def _opacus_loop(
 
     def take_steps() -> None:
         for _ in range(steps):
-            rows = (torch.rand(len(x)) < rate).nonzero().flatten()
+            rows = (torch.rand(len(x)) < rate).nonzero().flatten()  # Poisson sampling
             optimizer.zero_grad(set_to_none=True)
             F.cross_entropy(wrapped(x[rows]), y[rows]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
@@ -216,12 +218,11 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     """Time a step of both sides, and the drawing of its noise, which is subtracted for the target."""
     x, y = _tensors(digits.train)
     module = MODELS[name](x.shape[1:], 10)
-    # Opacus computes wrong gradients from channels-last images, which the cnn's bare layers do not make.
-    layers = nn.Sequential(*module.children()) if name == "cnn" else module
     opacus_steps = _opacus_loop(
-        deepcopy(layers), x, y, rate=_TIMED_BATCH / len(x), multiplier=1.0, lr=0.1, steps=_TIMED_STEPS
+        deepcopy(module), x, y, rate=_TIMED_BATCH / len(x), multiplier=1.0, lr=0.1, steps=_TIMED_STEPS
     )
 
+    # hpc_fl's side: one party that holds all the samples, with the same batch size and noise.
     model = FlatModel(module)
     record = PrivacyRecord()
     work = LocalWork(

@@ -98,7 +98,9 @@ class _ChannelsLastSequential(nn.Sequential):
         return super().__getitem__(idx)
 
     def forward(self, input: Tensor) -> Tensor:
-        outputs = _channels_last(input)
+        # A hook may rely on the usual layout. Those of Opacus would compute wrong gradients from another.
+        has_hooks = any(layer._forward_hooks for layer in self)
+        outputs = input if has_hooks else _channels_last(input)
         for layer in self:
             outputs = layer(outputs)
         return outputs

@@ -198,8 +198,7 @@ def test_clipped_gradient_equals_that_of_opacus(name):
     opacus = pytest.importorskip("opacus")
     make, shape = CASES[name]
     module, (x, y) = make(), batch(shape)
-    # Opacus takes a convolution's input to be contiguous. A slice of the cnn keeps its inputs' layout.
-    theirs = copy.deepcopy(module[:] if name == "cnn" else module)
+    theirs = copy.deepcopy(module)
     wrapped, sgd = opacus.GradSampleModule(theirs), torch.optim.SGD(theirs.parameters(), 0.0)
     options = {"noise_multiplier": 0.0, "max_grad_norm": NORM, "expected_batch_size": SAMPLES}
     optimizer = opacus.optimizers.DPOptimizer(sgd, **options)
