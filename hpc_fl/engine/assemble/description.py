@@ -108,7 +108,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
             f"samples of {config.parties} parties are read when these train, so accuracy is not measured "
             "on each party's own samples (evaluate.parties)"
         )
-    if idle := sum(not ids for ids in parties.placement) - config.comm.servers:
+    idle = sum(not ids for ids in parties.placement) - config.comm.servers  # Servers never host any.
+    if idle:
         yield f"{idle} of {context.transport.size} ranks host no party: they only take part in exchanges"
 
 
@@ -121,6 +122,7 @@ def cluster_notices(context: RunContext) -> list[str]:
 
     rank_report = [gpu_use(context.model.devices), cause, world.local_size]
     uses, causes, node_sizes = zip(*allgather_json(world, rank_report), strict=True)
+    # Ranks that share a GPU get a warning only if another GPU stays idle.
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
     copies = host_copy_warnings(
@@ -187,12 +189,14 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
     model = context.model
     optimizer = context.work.optimizer
     if optimizer.rest is not None:
+        # The counts are pairs of an optimiser and its number of elements. The matrices' comes first.
         hidden = parameter_counts(optimizer, model)[0][1]
         yield (
             f"{optimizer.name} updates {sum(model.hidden)} hidden matrices, "
             f"{hidden / model.trainable:.0%} of the parameters, and {optimizer.rest.name} the rest"
         )
     if context.work.keep_optimizer and state_elements_per_parameter(optimizer):
+        # For each optimiser: its float32 numbers per parameter, its name, and the parameters that it updates.
         states = [
             (state_elements_per_parameter(part), part.name, updated)
             for part, updated in parameter_counts(optimizer, model)

@@ -290,7 +290,7 @@ def _check_local_parties(name: str, parties: Sequence[Metadata], tests: Mapping[
         raise DataError(f"{name}: the held-out set for all is not the same on all ranks: {difference}")
     layouts = {party["name"]: party["layout"] for party in parties}
     test = next(iter(tests.values()))
-    if len(test) > 1:
+    if len(test) > 1:  # There is a shared test set, whose layout follows its number of samples.
         layouts["the held-out set for all"] = test
     elif not any(party["held_out"] for party in parties):
         raise DataError(

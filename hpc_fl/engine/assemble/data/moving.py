@@ -80,6 +80,7 @@ def place_training(
 
     # A rank without a party of its own, such as a server, has nowhere to save its residual.
     trainers = np.flatnonzero([len(hosted) for hosted in parties.placement])
+    # Moving gains nothing with a single training rank, or with a rank for every party.
     if obstacle is not None or not 1 < len(trainers) < len(parties.sizes):
         return TrainingPlacement(obstacle), parties.store
 

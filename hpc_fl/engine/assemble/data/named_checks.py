@@ -1,4 +1,8 @@
-"""Checks that ``{party: dataset}`` means what the user expects: one split on all ranks, and the same ids."""
+"""Checks that ``{party: dataset}`` means what the user expects: one split on all ranks, and the same ids.
+
+A part is some rows of an underlying data set, as in a ``Subset``. A key is an integer that identifies a
+sample: a checksum of what the data set stores for it, together with its index if that is only integers.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -30,6 +34,7 @@ def splits_differ(named: NamedParties, transport: Transport) -> bool:
     """Return whether the ranks may hold different samples for a party. Every rank must call this."""
 
     def glance() -> int:
+        """Return a checksum of each part's rows, and of the keys of a few evenly spaced samples."""
         datasets = (dataset for by_role in named.datasets.values() for dataset in by_role.values())
         parts = (part for dataset in datasets for part in parts_of(dataset))
         return checksum([(part.rows, part.keys(len(part.rows) // _GLANCED_SAMPLES + 1)) for part in parts])
@@ -61,12 +66,14 @@ def check_overlap(
     if not _all_agree(partial(pool.fill, named, hosted), transport):
         return unproved
 
+    # All ranks divide the same samples, so a key that two of them use shows an overlap.
     trained = Counter(key for keys in allgather_json(transport, pool.trained) for key in keys)
     tested = Counter(key for keys in allgather_json(transport, pool.tested) for key in keys)
     for keys, problem, is_error in (
         (trained.keys() & tested, "a party trains on samples that another rank tests on", True),
         ({key for key, uses in trained.items() if uses > 1}, "several parties train on one sample", private),
     ):
+        # Equal indices prove nothing unless the samples behind them are equal too.
         if keys and _all_agree(partial(pool.contents, sorted(keys)[:_GLANCED_SAMPLES]), transport):
             message = f"from_torch: the ranks have split the data differently, so {problem}. {SEED_THE_SPLIT}"
             if is_error and not resumed:
@@ -80,15 +87,16 @@ class _Pool:
 
     def fill(self, named: NamedParties, hosted: Collection[str]) -> int:
         """Look at all samples, and return a checksum that does not depend on their order or division."""
-        uses = Counter[int]()
+        uses = Counter[int]()  # How often the data sets of all parties contain each key.
         hosted_keys = {"train": set[int](), "test": set[int]()}
-        wholes = {}
+        wholes = {}  # One part for each underlying data set.
         for owner, sets in named.datasets.items():
             for role, dataset in sets.items():
                 for part in parts_of(dataset):
                     wholes[id(part.dataset)] = part
                     keys = part.keys()
                     uses.update(keys)
+                    # A data set without an owner is shared by all parties.
                     hosted_keys[role].update(keys if owner is None or owner in hosted else ())
 
         # Copies of a data set, as with and without augmentation, count once.
@@ -96,6 +104,7 @@ class _Pool:
             tuple(part._replace(rows=np.arange(len(part.dataset))).keys()): part for part in wholes.values()
         }
         counts = Counter(key for keys in copies for key in keys)
+        # Keep about ``_SENT_KEYS`` keys, chosen by value so that every rank keeps the same ones.
         step = len(counts) // _SENT_KEYS + 1
         self._places: dict[int, tuple[Part, int]] = {
             key: (part, row)
@@ -110,7 +119,7 @@ class _Pool:
         return sum(counts.elements())
 
     def contents(self, keys: Sequence[int]) -> int:
-        """Return a checksum of those of the samples whose keys are only indices. This reads them."""
+        """Read the samples of ``keys`` that are known only by their index, and return their checksum."""
         places = [(part, row) for part, row in map(self._places.__getitem__, keys) if not part.has_values]
         with seeded(0):
             return in_fork(lambda: checksum([part.dataset[row] for part, row in places])) if places else 0
@@ -133,6 +142,7 @@ def order_notices(config: Config, given: Sequence[str], names: Sequence[str]) ->
     if not moved:
         return ()
 
+    # The notice is a warning if the configuration refers to parties by their ids.
     has_weight_list = isinstance(getattr(config.strategy, "weighting", ""), tuple | list)
     prefix = "warning: " if config.cohort.name == "fixed" or has_weight_list else ""
     return (

@@ -61,6 +61,7 @@ class Online:
     def resumed(self, round_: int) -> Cohort | None:
         """Repeat the last reading of a run that resumes before round ``round_``; see :meth:`__call__`."""
         every = self.config.data.online
+        # Nothing is to repeat before the first reload, or if the coming round reloads the data anyway.
         if every is None or round_ < every or not round_ % every:
             return None
         return self._reload(round_ - round_ % every)
@@ -73,6 +74,7 @@ class Online:
             self.config, opened, self.transport, self.device, parties.placement, before, parties.stores
         )
 
+        # The parties, their placement and the samples' shapes must be equal in both readings.
         layouts = [
             (
                 reading.store.names or len(reading.sizes),

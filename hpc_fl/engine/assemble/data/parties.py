@@ -44,6 +44,7 @@ def natural_names(config: Config, dataset: data.Dataset) -> tuple[str, ...]:
     if config.partition.name != "natural" or not dataset.group_names or dataset.train.groups is None:
         return ()
     groups = np.unique(dataset.train.groups).tolist()
+    # The groups are sorted, so the first and the last show whether each has a name.
     are_parties = len(groups) == config.parties and 0 <= groups[0] <= groups[-1] < len(dataset.group_names)
     return tuple(str(dataset.group_names[group]) for group in groups) if are_parties else ()
 
@@ -60,6 +61,7 @@ def _check_partition(name: str, source: BatchSource) -> None:
         )
     if name == "natural" and source.groups is None:
         raise DataError("partition: natural needs each sample's owner. Pass groups to from_torch.")
+    # Reading no rows gives the dtype of the inputs.
     floats = source.plain_inputs and source.shape and source.rows(np.empty(0, np.int64))[0].dtype.kind == "f"
     if name in ("features", "vertical") and not floats:
         raise DataError(

@@ -100,6 +100,7 @@ def make_parties(
     loaded = _load_parties(config, made, transport, stores, placement, before, unset)
     require_splittable_batches(config, loaded.dataset.train)
 
+    # Add the names for a gossip graph, the notes, and what differential privacy needs to know.
     names = () if before.unnamed_nodes else loaded.node_names or loaded.store.names
     named = made.named if isinstance(made, data.LocalData) else None
     reordered = () if named is None else order_notices(config, named.given_order, loaded.store.names)
@@ -109,6 +110,7 @@ def make_parties(
     pooled = not config.data.local and named is None
     parties = _with_privacy(config, loaded, before, pooled=pooled)
 
+    # Change the samples as configured: flipped labels, and then augmentation.
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes
         if classes is None:
@@ -138,6 +140,7 @@ def _learns_labels_as_numbers(config: Config, parties: Parties) -> bool:
     dataset = parties.dataset
     if dataset.provenance.public or parties.recipe is not None or parties.linked is not None:
         return False
+    # The second tensor of a batch holds the targets.
     return config.training.loss in ("mse", "bce") and empty_batch(dataset)[1].ndim == 1
 
 
@@ -159,6 +162,7 @@ def _with_privacy(config: Config, parties: Parties, before: ResumeInfo, *, poole
     if not unbounded and dataset.columns is None:
         notes = (*notes, privacy_claim(config, dataset.provenance, text=config.data.name == "text"))
     private = not (before.legacy_split or dataset.provenance.public)
+    # The fingerprint of pooled data was computed from the samples, so a private run must not store it.
     facts = None if private and pooled else parties.facts
     return replace(
         parties,
@@ -185,6 +189,7 @@ def _load_parties(
     if isinstance(made, data.LocalData) and made.named is not None:
         return _named_parties(config, made.named, transport, stores, placement, before)
 
+    # Otherwise every rank has the same data set. Preprocess it if it is a table, and compare the copies.
     recipe = None
     if before.recipe is not None or (isinstance(made, data.LocalData) and (made.waits or made.recipe)):
         made, recipe = data_hooks().preprocess_tables(config, made, transport, before)
@@ -192,14 +197,17 @@ def _load_parties(
     facts = fingerprint(dataset)
     _check_same(dataset.name, facts, transport)
 
+    # Divide the samples among the parties, and the parties among the ranks.
     partition = make_partition(config, dataset)
     if config.mode is Mode.VERTICAL:
         dataset = replace(dataset, columns=partition.columns)
     stores.on_demand("training", [dataset.train])  # Rejects options before the hold-out reads any sample.
+    # ``tested`` is None, or the source and the partition of the parties' own test samples.
     partition, tested = _with_party_tests(config, dataset, partition)
     names = () if config.exchange.topology is None else natural_names(config, dataset)
     placement = placement or place_parties(config, partition.sizes, names, transport, before)
 
+    # Load the samples of this rank's parties.
     hosted = placement[transport.rank]
     seldom = is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
@@ -262,18 +270,21 @@ def _named_parties(
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
 
+    # Parties of unknown sizes are placed as if they were equally large.
     loads = named.sizes or [1] * len(named.names)
     placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
     doubts: tuple[str, ...] = ()
-    if differ := splits_differ(named, transport):
+    differ = splits_differ(named, transport)
+    if differ:
         doubts = check_overlap(
             named, {*hosted}, transport, private=is_private(config), resumed=before.resumed
         )
 
     opens_all = opens_all_parties(config, named, transport)
     # A rank without parties needs an example for its model.
-    opened = named.open(named.names if opens_all else hosted or named.names[:1])
+    names_to_open = named.names if opens_all else hosted or named.names[:1]
+    opened = named.open(names_to_open)
     example = next(iter(opened.parties.values())).train
     hosted_data = replace(opened, parties={name: opened.parties[name] for name in hosted})
     parties = gather_parties(
@@ -306,6 +317,7 @@ def _window_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
     """Warn if ``evaluate.holdout`` draws from windows of text that advance by one token."""
     if config.evaluate.holdout and config.data.name in ("leaf", "huggingface") and len(dataset.train) > 1:
         x, y = dataset.train.rows(np.arange(2))
+        # The second window is the first one without its first token, followed by its target.
         if x.dtype.kind == "i" and np.array_equal(x[1], np.append(x[0, 1:], y[0])):
             yield (
                 "warning: evaluate.holdout draws random windows, which overlap the training text, so the "

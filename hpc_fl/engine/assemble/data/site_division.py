@@ -64,6 +64,7 @@ def pooling_warnings(config: Config, made: Dataset | LocalData, unset: Collectio
     kind = "files" if config.data.name in ("files", "text") else "sites"
     if isinstance(made, LocalData):
         return _pooled(config, len(made.parties), kind)
+    # A data set with groups gets no warning if the user has chosen the partition, unless it is text.
     is_chosen = "partition" not in unset or config.partition.name == "natural"
     if made.train.groups is None or made.provenance.public or (is_chosen and config.data.name != "text"):
         return ()
@@ -79,6 +80,7 @@ def pooling_warnings(config: Config, made: Dataset | LocalData, unset: Collectio
 
 
 def _pooled(config: Config, sources: int, kind: str) -> tuple[str, ...]:
+    """Return a notice, unless each of the ``sources`` (sites, files or groups) is one party already."""
     partition = config.partition.name
     remedy = f"set partition: natural and parties: {sources}"
     if sources < 2 or (partition == "natural" and config.parties == sources):

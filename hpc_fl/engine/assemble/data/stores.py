@@ -129,6 +129,7 @@ class Stores:
         held_out = role == "test"
         if not self.on_demand(role, [*present.values()]):
             self._require_fit(example, sum(counts))
+            # The example is never read. It gives the shapes if this rank has no samples.
             joined = data.ConcatSource([*present.values(), example])
             x, y = (torch.from_numpy(rows).to(self.device) for rows in joined.rows(np.arange(sum(counts))))
             return data.PartyStore(x, y, [*sources], counts, names, held_out=held_out)
@@ -158,6 +159,7 @@ class Stores:
         everyone = range(len(sources))
         if self.on_demand("training", sources):
             return read(everyone)
+        # This store holds no samples, and calls ``read`` for the parties that are asked for.
         empty = read(())
         return data.PartyStore(empty.x, empty.y, everyone, list(map(len, sources)), names, read=read)
 
@@ -173,6 +175,8 @@ class Stores:
             return _Access.COLLATED
         if (asked := self.loader.options.on_demand) is not None:
             return _Access.ON_DEMAND if asked else _Access.IN_MEMORY
+        # The bytes that all ranks of this machine would load. Of a common data set, each loads only its
+        # share.
         on_host = sum(map(mapped_bytes, sources)) * self._transport.local_size
         if not self._config.data.local:
             on_host //= self._transport.size
@@ -187,6 +191,8 @@ class Stores:
         options = ", ".join(_needing_tensors(self._config))
         if not options or wanted is _Access.IN_MEMORY:
             return wanted
+
+        # Some option needs the samples as tensors. That overrides a preference, but not a requirement.
         if wanted is _Access.PREFERABLY_ON_DEMAND:
             if role == "training":
                 windows = sum(map(overlap_bytes, sources))

@@ -41,6 +41,7 @@ def _rule(config: Config, strategy: Strategy) -> Aggregator:
     # A rule that is the mean even in the largest possible round stays as configured, and the run warns of it.
     size = getattr(strategy, "buffer", 0) or config.cohort.first
     most_updates = int(size or config.cohort.options().get("size", config.parties))
+    # The quorum is the fewest updates for which the rule is more than the plain mean.
     quorum = next((count for count in range(1, most_updates + 1) if not section.is_mean(count)), 1)
     return rule if quorum == 1 else Quorum(rule, quorum)
 

@@ -103,6 +103,7 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
     if not undecided or section.topology is not None or ranks == 1:
         return config
 
+    # ``carried_by`` lists the collectives that a codec supports, the preferred one first.
     codec = declared_codec(section.codec)
     if not isinstance(codec, Codec) or not codec.carried_by:
         return config
@@ -147,6 +148,7 @@ def _why_on_host(devices: Sequence[torch.device]) -> str | None:
 
 
 def _require_kernels(codec: Codec, device: torch.device) -> None:
+    """Raise ConfigError if the codec's kernels cannot be loaded on this GPU, unless it can do without."""
     if why_no_cupy() and not needs_cupy(codec):
         return
     try:

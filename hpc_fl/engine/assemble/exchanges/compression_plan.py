@@ -116,6 +116,7 @@ def plan_compression(
         why_not_ahead = f"a callback has {hook}"
     plan = CompressionPlan(config.exchange.codec, why_not_ahead, extrapolates_exact=before.extrapolates_exact)
 
+    # A rotating codec under an adaptive local optimiser and DiLoCo's momentum gets a longer shift.
     rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
     if rotates_ahead and is_adaptive(config) and has_outer_momentum(config) and not before.usual_shift:
         if before.overshoots:

@@ -1,4 +1,8 @@
-"""Applies the decisions of :mod:`hpc_fl.strategies.delay` to a configuration."""
+"""Applies the decisions of :mod:`hpc_fl.strategies.delay` to a configuration.
+
+Error feedback delivers a part of each update only in later rounds. That is the delay. The server makes up for
+it by extrapolating its step (``lookahead``), and a guard reacts if the updates start to oscillate.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ def codec_is_idle(config: Config, ranks: int) -> bool:
 
 
 def delay_of(config: Config, ranks: int) -> FeedbackDelay:
+    """Return the description of the delay that the run's codec and error feedback cause."""
     section = config.exchange
     codec = declared_codec(config.exchange.codec)
     is_in_use = section.topology is None and not codec_is_idle(config, ranks)

@@ -103,6 +103,8 @@ def make_exchange(
     """
     context = replace(context, transport=declare(context.transport, UPDATES))
     model = context.model
+
+    # The strategy names the buffers that are sent. Each is laid out like the covered parameters.
     parameters = segments or model.shared_segments
     start, stop = (segments[0].start, segments[-1].stop) if segments else (0, model.shared)
     layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
@@ -115,6 +117,7 @@ def make_exchange(
     config = context.config.model_copy(update={"exchange": section})
     context = replace(context, config=config)
 
+    # Collect the arguments that every kind of exchange takes.
     tracked = tracked_buffers(config, strategy)
     exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
     layouts = exact.layouts(layouts)
@@ -127,9 +130,9 @@ def make_exchange(
         "sparse": declared_codec(config.exchange.codec).selects,
         "exact_rows": exact,
     }
-    if context.is_lean:
+    if context.is_lean:  # The working model's own memory serves as the send buffer.
         options["memory"] = model.values_with_room()
-    if tracked:
+    if tracked:  # The parties must learn what the server has really applied of these buffers.
         damping = damping_of(context, parameters)
         options["tracked"] = tracked
         damped_buffers = paired_buffers(config, strategy) if damping < 1 else ()
@@ -146,8 +149,10 @@ def make_exchange(
         if plan.exact >= {segment.name for segment in model.shared_segments}:
             options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.
     if config.attack is not None and config.attack.name == "nan" and not model.shared:
+        # Without shared parameters there is no update in which the attack could put its NaN.
         options["failing"] = config.attack.parties
 
+    # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
     plain = partial(build, _Request(context, strategy, parameters))
     if config.exchange.secure is not None or config.exchange.noise is not None:
@@ -157,6 +162,7 @@ def make_exchange(
 
 
 def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
+    """Build the exchange that sums float32 updates with an allreduce."""
     context = request.context
     collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
     dense_exchange = exchange.DenseExchange(context.transport, collective, **options)
@@ -166,6 +172,7 @@ def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
 
 
 def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
+    """Build the exchange that gathers each party's encoded update on every rank."""
     context = request.context
     config = request.context.config
     codec = request.codec()
@@ -187,13 +194,15 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
 
 
 def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
+    """Build the exchange that sums each rank's updates first, and encodes only these sums."""
     context = request.context
     codec = request.codec()
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
     _require_levels(context, request.strategy)
 
-    # A single rank encodes nothing.
+    # Paired buffers are accumulated by both the parties and the server, as in SCAFFOLD, so the parties must
+    # account for the codec's error. A single rank encodes nothing, and so has no error.
     paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
     retained = retained_residual(context, request.segments) if paired else 1.0
     reductions: dict[str, collectives.Reduction] = {}
@@ -203,13 +212,14 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
         else:
             reductions[name] = _reduction(codec, context, paired=name in paired)
 
+    partly_retained = paired if retained < 1 else ()
     return exchange.ReducedExchange(
         context.transport,
         reductions,
         context.ledger,
         hosted=context.hosted,
         paired=paired,
-        retained=dict.fromkeys(paired if retained < 1 else (), retained),
+        retained=dict.fromkeys(partly_retained, retained),
         **options,
     )
 

@@ -85,7 +85,10 @@ class _Estimate:
     def warning(self) -> str:
         """Return the warning, or "" if the codec saves enough or only the data decide what it saves."""
         config = self.context.config
-        if not has_known_saving(self._codec(config)) or (share := self._share(config)) <= MOST_SHARE:
+        if not has_known_saving(self._codec(config)):
+            return ""
+        share = self._share(config)
+        if share <= MOST_SHARE:
             return ""
         baseline = "a dense ring's" if self._replaces_ring(config) else "the uncompressed bytes"
         return (
@@ -95,6 +98,7 @@ class _Estimate:
         )
 
     def _remedy(self) -> str:
+        """Return a sentence that names the first candidate settings which save enough."""
         for settings in self._candidates():
             try:
                 share = self._share(apply_overrides(self.context.config.model_dump(mode="json"), settings))

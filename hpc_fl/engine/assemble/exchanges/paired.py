@@ -35,6 +35,7 @@ def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
     if strategy.is_of_family("distillation"):  # The teachers are the models that the server has accepted.
         return ("update",) if altered or config.attack is not None else ()
 
+    # Plain error feedback delivers every update in full, only later. Decay or momentum would change it.
     feedback = section.error_feedback
     secure = section.secure
     delivers_all = not section.compresses or (section.keeps and feedback.decay == 1 and not feedback.momentum)

@@ -63,6 +63,7 @@ def make_private_exchange(
     require_packages()
     section = context.config.exchange
     transport = context.transport
+    # ``exact`` is the secure sum at full precision. Updates may use one with fewer bits.
     exact = None if section.secure is None else _secure_sum(context, section.secure, bits=32)
     in_sum = _sums_integers(context.config)
     with_transforms = options | {"transforms": make_transforms(context, segments, exact, in_sum=in_sum)}
@@ -83,6 +84,7 @@ def make_private_exchange(
         exchange = _secure_exchange(context, exact, with_transforms, segments)
     if section.noise is None or section.noise.where != "local":
         return exchange
+    # Local noise is added to each update before the exchange that was just built sends it.
     return LocalNoiseExchange(
         transport, exchange, ledger=context.ledger, hosted=context.hosted, **with_transforms
     )
@@ -145,6 +147,7 @@ def _sum_local_state(
     """Sum the local state of this rank's ``parties``; see :attr:`LocalBuffers.secure_sum`."""
 
     def add() -> None:
+        # The last element counts the parties, and is summed in the clear.
         declare(context.transport, TRAINED_PARTIES).allreduce(total[-1:])
         values = total[:-1].float()
         secure.among([rank for rank, hosted in enumerate(context.placement) if hosted])

@@ -80,7 +80,8 @@ def why_no_step_ahead(config: Config, ranks: int) -> str | None:
 
 def _unlisted_options(config: Config) -> list[str]:
     """Return the options that are set and not allowed. A user's strategy may declare ``steps_ahead``."""
-    # What the strategy inherits from a built-in one stands in a specification, and does not count.
+    # Search only the Strategy classes. What a built-in one declares stands in its specification, a base class
+    # that is no Strategy, and does not count for a user's subclass.
     namespaces = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
     declares = next((members["steps_ahead"] for members in namespaces if "steps_ahead" in members), False)
     allowed = PLAIN_OPTIONS | {"strategy=custom"} if declares else PLAIN_OPTIONS

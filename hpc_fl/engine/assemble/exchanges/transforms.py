@@ -50,6 +50,7 @@ def make_transforms(
     """
     section = context.config.exchange
     attack = context.config.attack
+    # Each transform's factory takes those of these arguments that it has parameters for.
     arguments: dict[str, Any] = {
         "counts": context.counts,
         "segments": [segment.stop - segment.start for segment in segments],
@@ -86,6 +87,7 @@ def make_transforms(
 def _check_noise_covers_all(context: ExchangeContext) -> None:
     config = context.config
     model = context.model
+    # The last two transforms are the clipping and the noise.
     if any(isinstance(transform, AdaptiveClipSection) for transform in config.exchange.transforms[:-2]):
         context.record.no_bound(
             "an adaptive_clip that is not directly before the noise also reads the updates"
@@ -129,7 +131,7 @@ def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, d
         declare(context.transport, CLIPPING_COUNTS).allreduce(total)
     else:
         secure.allreduce(total)
-    if deviation:
+    if deviation:  # The standard deviation of the count's noise. Rank 0 adds it, so that all get one result.
         if context.transport.rank == 0:
             norm = float(context.config.parties)
             mechanism = GaussianMechanism(norm, Event("party", deviation / norm), context.record)

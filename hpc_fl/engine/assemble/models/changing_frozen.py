@@ -103,6 +103,7 @@ def make_frozen_watch(
         batch = store.example(_TRIAL_SAMPLES)
         if batch is None:
             return protected
+        # A value that is overwritten before it is read cannot leak. None means that the trial cannot tell.
         is_harmless = overwritten_before_use(model, names, partial(model.run, batch.inputs, batch.targets))
         return protected if is_harmless is None else not is_harmless
 

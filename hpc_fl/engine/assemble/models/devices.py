@@ -26,8 +26,8 @@ def make_workers(config: Config, local_rank: int) -> Workers | None:
 def main_device(config: Config, local_rank: int) -> torch.device:
     """Return the device of the whole model, or of this rank's first stage, and make it the current one."""
     split = make_workers(config, local_rank) is not None
-    chosen = split or (config.parallel.devices and config.device == "auto" and usable_gpus())
-    name = str(_devices(config, local_rank)[0]) if chosen else config.device
+    is_listed = split or (config.parallel.devices and config.device == "auto" and usable_gpus())
+    name = str(_devices(config, local_rank)[0]) if is_listed else config.device
     return pick_device(name, device_rank(local_rank))
 
 
@@ -50,12 +50,16 @@ def _devices(config: Config, local_rank: int) -> list[torch.device]:
     """Resolve ``parallel.devices``; GPUs without a number are dealt to the ranks of a host in order."""
     section = config.parallel
     gpus = usable_gpus()
-    stages = -(-section.total // section.party_ranks)
+    stages = -(-section.total // section.party_ranks)  # The stages of one rank, rounded up.
     on_gpus = config.device.startswith("cuda") or (config.device == "auto" and gpus > 0)
+
+    # A stage runs on a group of ``shards`` devices. If the stages divide evenly among the groups of GPUs,
+    # each group is listed once and runs several stages. Otherwise each stage gets entries of its own.
     groups = max(1, gpus // section.shards)
     interleaved = on_gpus and stages % groups == 0
-    names = section.devices or ("auto",) * ((groups if interleaved else stages) * section.shards)
-    if ":" in config.device:
+    listed_groups = groups if interleaved else stages
+    names = section.devices or ("auto",) * (listed_groups * section.shards)
+    if ":" in config.device:  # A device such as "cuda:2" names the first GPU.
         first_gpu = pick_device(config.device, 0).index
     else:
         first_gpu = device_rank(local_rank) * len(names)

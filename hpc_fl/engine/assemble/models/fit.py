@@ -45,6 +45,8 @@ def build_within_memory(
             except (RuntimeError, ModelError) as error:
                 if _allocation_failure(error) is None:
                     raise
+
+    # A deferred module's weights take no memory until they are loaded.
     with single_layers_fit(device), parameter_budget(inf, free):
         return make_module(config, dataset, device, user, deferred=True, sharded=sharded, before=before)
 

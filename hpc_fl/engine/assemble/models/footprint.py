@@ -2,6 +2,8 @@
 
 Strategies and optimisers are asked for their state on a tiny model, so that users' own are covered too.
 Temporaries follow from the implementations; tests/gpu/test_memory_plan.py compares them with measured peaks.
+
+All counts are in copies, of 4 bytes for each trainable parameter. In the sums, a condition counts as 1 or 0.
 """
 
 from __future__ import annotations
@@ -87,10 +89,12 @@ class RunBuffers:
     def needs(self) -> list[Need]:
         """Return the buffers that exist during local training, without temporaries."""
         state = self._optimizer_state
+        # An optimiser that is kept belongs to its party. Otherwise the rank has only one at a time.
+        state_per_rank_and_party = (0, state) if self.config.keeps_optimizer else (state, 0)
         exchanged = self._gossip_needs() if self._gossip else self._global_model_needs()
         return [
             Need("working model and gradients", 2 + self._flat_gradient),
-            Need("local optimiser state", *((0, state) if self.config.keeps_optimizer else (state, 0))),
+            Need("local optimiser state", *state_per_rank_and_party),
             Need("consensus model" if self._gossip else "global model", 1),
             Need("personal parameters", 1 - self._shared, 1 - self._shared),
             *(Need(what, rank * self._shared, party * self._shared) for what, rank, party in exchanged),
@@ -102,8 +106,10 @@ class RunBuffers:
         needs = self.needs()
         per_rank = sum(need.rank for need in needs) - 2  # without the working model and its gradients
         per_party = sum(need.party for need in needs)
+        # Only the parties that ever train get state of their own.
         seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
         resident = per_rank + seen * per_party + self._feature_state()
+        # Between two parties' training, an optimiser that is not kept has been freed.
         idle = resident - (0 if config.keeps_optimizer else self._optimizer_state)
         late = self._late_state
         step, scratch = self._step_temporaries()
@@ -143,6 +149,7 @@ class RunBuffers:
             return 0
         # A single node has one level.
         senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
+        # A sharded reduction encodes the sums again. The residuals of all shards make up one more copy.
         of_sums = exchange.carrier == "sharded" and self.ranks > 1
         return len(make_strategy(self.config).travels) * (senders + of_sums)
 
@@ -179,20 +186,22 @@ class RunBuffers:
             or config.exchange.warmup
             or config.strategy.spec.family == "ensemble"
         ):
-            return 1 + self._shared
+            return 1 + self._shared  # In these runs, most of the listed buffers may never be written.
         everybody = self._active == self.hosted and config.cohort.name == "all"
         parties = self.hosted if everybody or self._gossip else 1
         copies = sum(need.rank + parties * need.party for need in needs)
-        return copies - 2 - self._late_state * self._flat_gradient
+        return copies - 2 - self._late_state * self._flat_gradient  # The 2 are the model and its gradients.
 
     def _global_model_needs(self) -> list[Need]:
         config = self.config
         exchange = self.config.exchange
         strategy = make_strategy(self.config)
-        sums = len(strategy.travels)
+        sums = len(strategy.travels)  # The number of buffers that are sent.
         feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
         per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
         own_model = config.streams or bool(exchange.own_elements)
+        # Copies per rank and per party. Under allgather each party has a residual. A reduction keeps two for
+        # the rank, and only one on the lean path.
         residuals = (per_party, per_party) if exchange.carrier == "allgather" else (2 * feedback, 0)
         if self._is_lean and exchange.carrier in ("sharded", "sparse"):
             residuals = (feedback, 0)
@@ -206,14 +215,17 @@ class RunBuffers:
 
     def _gossip_needs(self) -> list[Need]:
         mixed, state = self._gossip_buffers
+        # The model's mixer may use another method than those of the strategy's other buffers.
         of_model = _MIXER_STATE.get(self._method, 0)
         of_others = _MIXER_STATE.get(self.config.exchange.method, 0)
         per_party = (of_model + of_others * (mixed - 1)) * self._links
+        # A hierarchical topology mixes one model for the whole group, and not one for each party.
+        per_rank_and_party = (per_party, 0) if self._grouped else (0, per_party)
         return [
             Need("party models and mixed buffers", party=mixed),
             Need("strategy state", party=state),
             Need("estimate of the mean model", self._mean_estimate()),
-            Need("compressed gossip state", *((per_party, 0) if self._grouped else (0, per_party))),
+            Need("compressed gossip state", *per_rank_and_party),
         ]
 
     def _mean_estimate(self) -> float:
@@ -258,9 +270,10 @@ class RunBuffers:
             copies += self.hosted  # Residuals are kept per party.
         if config.cohort.name in ("lazy", "ornstein_uhlenbeck"):
             copies += 1 + self.hosted
-        if config.strategy.options().get("option") == 1:
+        if config.strategy.options().get("option") == 1:  # SCAFFOLD with a full gradient for each party.
             copies += self._active
         if config.training.prune is not None:
+            # The uint8 mask, and the initial values to which the lottery rewinds.
             copies += 0.25 + (config.training.prune.name == "lottery")
         return copies
 
@@ -269,6 +282,7 @@ class RunBuffers:
         config = self.config
         if config.rounds == 1 or config.strategy.spec.family == "ensemble":
             return 0
+        # The kept optimiser state, and the personal parameters, which are 1 - shared of the model.
         optimizer = self._optimizer_state * config.keeps_optimizer + 1 - self._shared
         if config.training.executor != "vmap":  # That executor itself holds the earlier state.
             optimizer -= self.on_host()
@@ -284,8 +298,10 @@ class RunBuffers:
         return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
+        """Count the most copies that the strategy, pruning or the exchange needs for a moment in a round."""
         config = self.config
         exchange = self.config.exchange
+        # The strategy and the cohort rule each give their copies per rank and per active party.
         pairs = config.strategy.spec.temporaries, _COHORT_TEMPORARIES.get(config.cohort.name, (0, 0))
         local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
         prune = config.training.prune
@@ -318,7 +334,7 @@ class RunBuffers:
             return 0
         if self._method == "lookahead":  # It hands over its state without a copy.
             return 1
-        state = self._gossip_needs()[-1]
+        state = self._gossip_needs()[-1]  # The state of compressed gossip.
         return 1 + state.rank + self.hosted * state.party
 
     @property
@@ -483,4 +499,5 @@ def _state_per_parameter(optimizer: OptimizerSpec) -> int:
 
 
 def _copies(tensors: Iterable[torch.Tensor]) -> int:
+    """Count the model-sized copies in the probe's tensors. Those of other sizes, such as scalars, count 0."""
     return sum(tensor.numel() // _PROBE for tensor in tensors if tensor.numel() % _PROBE == 0)

@@ -70,6 +70,7 @@ def _has_labels_in(batch: Batch, mask: Tensor | None) -> bool:
     counted = batch.targets != IGNORED
     if mask.shape == counted.shape:
         return bool((mask & counted).any())
+    # ``counted`` becomes (nodes,). The mask is (nodes,), or (nodes, splits) for several splits.
     counted = counted.reshape(batch.rows, -1).any(1)
     return bool(mask[counted].any(0).all())
 

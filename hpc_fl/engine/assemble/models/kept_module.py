@@ -28,7 +28,7 @@ class KeptModule:
                 parameter.data = value.to(parameter.device)
             if kept_key == key:
                 return built
-            del built, initial
+            del built, initial  # Free the old module before the new one is built.
             self._kept = None
         built = build()
         self._kept = key, built, InitialValues(built.module)

@@ -83,13 +83,14 @@ class MemoryPlan:
     """
 
     def __init__(self, config: Config, ranks: int | None = None) -> None:
-        self._idle = _resident()
+        self._idle = _resident()  # The baseline from which ``peaks`` measures the libraries.
         config, opened = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
         self._device = main_device(config, 0)
         self._workers = make_workers(config, 0)
 
+        # This one process stands for all ranks, so it hosts every party and has no servers.
         without_servers = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
         self._parties = make_parties(without_servers, opened, solo(), _CPU)
         self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
@@ -149,6 +150,7 @@ class MemoryPlan:
         weights = sum(param.nbytes for param in self._built.module.parameters()) if self.fallback else 0
         libraries = max(0, _resident() - self._idle - loaded - weights)
         return [
+            # The samples count only on the main device, and the libraries only on the CPU.
             Peak(rank, device, nbytes, data * (device == self._device) + libraries * (device == _CPU))
             for (rank, device), nbytes in model.items()
         ]
@@ -232,6 +234,7 @@ class MemoryPlan:
             samples = train_samples
         else:
             samples = max(len(test), train_samples if self._config.evaluate.parties else 0)
+        # The largest batch that evaluation takes. A rank may have fewer samples than that.
         most = max(self._batch_size, BATCH_BYTES // max(1, per_sample.widest))
         return [peak * min(most, samples / self.buffers.ranks) for peak in per_sample.peaks]
 

@@ -1,4 +1,8 @@
-"""Build, check and flatten the configured model, with the same initial values on every rank."""
+"""Build, check and flatten the configured model, with the same initial values on every rank.
+
+A trial is a forward pass on a few samples, which shows how the module is called and what it changes. A
+deferred module has weights that take no memory until they are placed on their devices.
+"""
 
 from __future__ import annotations
 
@@ -160,6 +164,7 @@ def make_module(
         )
     with GLOBAL_GENERATORS:
         torch.manual_seed(key(config.seed, Stream.MODEL))
+        # Build the module, and try it on a few samples.
         factory = partial(_call_factory, config, dataset, user, device)
         dtype = config.training.dtype
         if deferred:
@@ -179,6 +184,7 @@ def make_module(
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
 
+    # Reject what the trial has shown not to work. ``training.rest`` is set only under Muon.
     if config.calls_model and config.training.rest is not None and not tried.matrices:
         raise ModelError(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
@@ -190,13 +196,14 @@ def make_module(
             "Remove parallel.stages, parallel.shards and parallel.party_ranks."
         )
 
+    # Find the parameters that the parties share.
     patterns = personal_patterns(config)
     personal = personal_names(patterns, module)
     trained = {name: real_shape(p) for name, p in module.named_parameters() if p.requires_grad}
     shapes = tuple(shape for name, shape in trained.items() if name not in personal)
     if not trained:
         raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
-    if not shapes and patterns == config.training.personal:
+    if not shapes and patterns == config.training.personal:  # A strategy's own patterns may cover all.
         raise ModelError(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
             "learn nothing from each other. Leave at least one parameter shared."
@@ -211,6 +218,7 @@ def _try_module(
     source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
     batch = example_of(source, 2, device)
     single = example_of(source, 1, device)
+    # Under differential privacy, the trials run inside a guard that keeps the samples out of the module.
     trials = unguarded_trials if before.unguarded else private_trials
     is_guarded = guards_model(config)
     attributes = attributes_of(module)
@@ -294,6 +302,8 @@ def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> F
     flat = built.flatten(config)
     tensors = [flat.values, *flat.frozen().values()]
     for tensor, value in zip(tensors, _values_of_rank_zero(tensors, transport), strict=True):
+        # A value that was not sent is the tensor itself. The flat buffer has views, so it is written in
+        # place.
         if value is not tensor and tensor is flat.values:
             tensor.copy_(value)
         elif value is not tensor:
@@ -319,6 +329,7 @@ def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) 
         yield from tensors
         return
     transport = declare(transport, INITIAL_MODEL)
+    # Each rank's note is the concatenation of its tensors' digests.
     digests = [sha256(as_bytes(materialize(tensor)).cpu().numpy().data).digest() for tensor in tensors]
     notes = handshake(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
 
@@ -333,12 +344,15 @@ def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) 
         is_intact &= transport.rank == 0 or sha256(received.numpy().data).digest() == by_rank[0]
         yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
 
-    if len(set(notes)) > 1 and (damaged := np.flatnonzero(allgather_integers(transport, not is_intact))).size:
-        raise TransportError(
-            f"the initial model arrived damaged on {format_ranks(damaged.tolist())}: {transport.name} did "
-            "not deliver what rank 0 sent. Use another MPI library or comm.transport, or build the model "
-            "with the same values on every rank, so that nothing is sent."
-        )
+    # Something was sent only if the notes differ, and then all ranks check that it has arrived intact.
+    if len(set(notes)) > 1:
+        damaged = np.flatnonzero(allgather_integers(transport, not is_intact))
+        if damaged.size:
+            raise TransportError(
+                f"the initial model arrived damaged on {format_ranks(damaged.tolist())}: {transport.name} "
+                "did not deliver what rank 0 sent. Use another MPI library or comm.transport, or build the "
+                "model with the same values on every rank, so that nothing is sent."
+            )
 
 
 def _muon_parameters(config: Config, module: nn.Module, batch: Batch, call: ModelCall) -> frozenset[str]:
@@ -367,6 +381,7 @@ def _call_factory(
             ) from error
         module = make()
     else:
+        # The shape of one sample's target, which is () for a single label.
         target = empty_batch(dataset)[1].shape[1:]
         outputs = dataset.classes or prod(target)
         make = component(config.model, "model", models, columns=dataset.columns, per_position=bool(target))

@@ -57,6 +57,7 @@ class OwnLossCheck:
             self._class_weights = own_class_weights(self._model, parts[0])
         if (weights := self._class_weights) is None:
             return loss_shares(call, self._loss, parts)
+        # A weighted cross-entropy divides by the sum of its labels' weights. Ignored labels are out of range.
         labels = (call.predicted(part.host_targets()) for part in parts if part.targets is not None)
         sums = [float(weights[y[(y >= 0) & (y < len(weights))]].sum()) for y in labels]
         return [part_sum / (sum(sums) or 1) for part_sum in sums]
@@ -68,6 +69,8 @@ class OwnLossCheck:
         if self._steps > _FIRST_STEPS and isqrt(self._steps) ** 2 != self._steps:
             return
 
+        # Compare only as many micro-batches as fit into memory together. The ranks average their largest
+        # layer's bytes, so that all take the same number.
         largest = torch.tensor([max(cost.kept + cost.given for cost in self._stages.plan.costs)])
         parts = parts[: compared_together(int(self._stages.together(largest)) // self._stages.ranks)]
         joint = replace(batch, size=batch.rows).narrow(0, sum(part.rows for part in parts))
@@ -99,7 +102,7 @@ class OwnLossCheck:
                 float(mean_loss(model.call, self._loss, model.run(copy.inputs, copy.targets), copy.targets))
                 for copy in (batch.map(torch.clone) for batch in batches)
             ]
-        return [nan] * len(batches)
+        return [nan] * len(batches)  # This is reached only after a suppressed error.
 
 
 @torch.no_grad()
@@ -142,6 +145,7 @@ class _CrossEntropies(TorchFunctionMode):
 def _probing(model: FlatModel, *, training: bool) -> Iterator[None]:
     """Run the model without dropout layers and batch statistics, and restore its state and the generators."""
     layers = list(model.module.modules())
+    # Remember each layer's attributes and buffer objects, and the values that training mode may change.
     tables: list[dict[str, Any]] = [table for layer in layers for table in (vars(layer), layer._buffers)]
     entries = [dict(table) for table in tables]
     buffers = {

@@ -62,6 +62,7 @@ def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport
             "activations must not leave its site. Set it to 1, and split the model with parallel.stages."
         )
     require_party_size(config, world.size)
+    # Consecutive ranks form a party. ``split`` takes the group's colour, and then the key that orders it.
     party, place = divmod(world.rank, size)
     return world.split(place, party), world.split(party, place)
 
@@ -135,6 +136,7 @@ def make_stages(
             f"parallel.party_ranks: each of a party's {config.parallel.party_ranks} ranks needs a trainable "
             f"tensor, but the model has only {len(trained)}. Use fewer ranks, or parallel.stages."
         )
+    # Every rank must own a trainable tensor, so a rank without one takes over one of another rank's.
     lent = stages.pipeline.ownership.lend_to_idle_ranks(trained)
     for stage in stages.pipeline.stages:
         stage.shared |= lent
@@ -232,6 +234,7 @@ def pipeline_notice(config: Config, parties: Parties, stages: Split) -> str | No
 def _options(config: Config, workers: Workers) -> PipelineOptions:
     section = config.parallel
     devices = workers.devices * config.parallel.party_ranks
+    # Pass on every setting of the ``parallel`` section that has an option of the same name.
     names = {field.name for field in fields(PipelineOptions)} & type(section).model_fields.keys()
     given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
     # A single stage never waits for another.
@@ -301,6 +304,7 @@ def pipeline_backward(
     """
     loss = work.loss
     is_divided = stages.plan.options.microbatches > 1
+    # The leading arguments of each backward function. ``smallest`` is the fewest rows of a micro-batch.
     given = model, stages, loss, work.steps.smallest
     if is_divided and isinstance(loss, CustomLoss) and not by_size:
         return partial(_backward_custom_batches if batched else _backward_custom, *given)
