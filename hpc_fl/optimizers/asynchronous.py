@@ -85,6 +85,8 @@ class AsynchronousOptimizer(LocalOptimizer):
         finite = all_finite(as_array(gradient))
         if finite:
             self._advance()
+        # The averager has its own copy of the model, which the neighbours may have changed since the
+        # snapshot. It therefore receives only the step's update.
         update = self.model.params - self._snapshot
         if finite:
             self._averager.add(update)
@@ -96,6 +98,7 @@ class AsynchronousOptimizer(LocalOptimizer):
             self._wait()
             self._in_flight = self._averager.start()
 
+        # The next gradient is taken at the averager's current model.
         with self._averager.locked() as buffer:
             self.model.params.copy_(buffer)
         self._snapshot.copy_(self.model.params)
@@ -104,6 +107,7 @@ class AsynchronousOptimizer(LocalOptimizer):
         return finite
 
     def _wait(self) -> None:
+        """Wait for the average in flight, if any, and count it unless a non-finite model prevented it."""
         if self._in_flight is not None:
             self.averages += self._in_flight.wait().not_finite is None
             self._in_flight = None

@@ -134,6 +134,7 @@ class DecentralisedOptimizer(LocalOptimizer):
 
         self.steps += 1
         if self.steps % self.every == 0:
+            # Gossip steps are numbered from 0.
             self._neighbours.mix(model.params, self.steps // self.every - 1, self._statistics)
         self._watch.count(dropped=not finite)
         return finite
@@ -165,6 +166,7 @@ class DecentralisedOptimizer(LocalOptimizer):
         yield from tensor_faults(state)
         yield from absence_faults(state, self._neighbours.required_entries(state, self.every))
         for name, entry in state.items():
+            # A mixer's entry is named PREFIX.TENSOR. CHOCO's two tensors must come together.
             mixer, _, last = name.rpartition(".")
             if last in _CHOCO_STATE:
                 yield from absence_faults(state, [f"{mixer}.{part}" for part in _CHOCO_STATE])

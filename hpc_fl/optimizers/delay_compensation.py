@@ -90,7 +90,8 @@ def require_supported(optimizer: object) -> Optimizer:
 def correctable_momentum(optimizer: Optimizer) -> float:
     """Return the optimiser's highest momentum, or 0 if its steps cannot be corrected."""
     groups = optimizer.param_groups if is_supported(optimizer) else []
-    # Adam without a first moment still lags through its second.
+    # A group's momentum is Adam's first beta that is not 0, or SGD's momentum. Adam with beta1 = 0 still lags
+    # through its second moment.
     momenta = (next(filter(None, group.get("betas", ())), group.get("momentum", 0)) for group in groups)
     return max(map(float, momenta), default=0.0)
 
@@ -150,6 +151,7 @@ class DelayCompensation:
             self._counted.clear()
             return
 
+        # Reading a flag on the GPU would make the host wait, so it masks the correction there instead.
         skipped = torch.as_tensor(found_inf).bool().reshape(()) if is_on_gpu else None
         # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
         is_adam = isinstance(optimizer, Adam | AdamW)
@@ -163,6 +165,7 @@ class DelayCompensation:
 
             compressed = filter(self._is_compressed, group["params"])
             if states := [(param, optimizer.state[param]) for param in compressed]:
+                # Extrapolating by k steps takes the share k (1 - momentum).
                 share = min(self._extrapolation * (1 - momentum), room) / 2**self.halvings
                 if is_adam:
                     for same_step_states in self._by_step_count(number, states):
@@ -197,8 +200,10 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
     lr = float(group["lr"])
     beta1, beta2 = map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
-    counter = states[0][1]["step"]
-    step: Any = counter.item() if counter.is_cpu else counter.to(states[0][0].device)
+    first_param, first_state = states[0]
+    counter = first_state["step"]
+    # A step count on the GPU stays a tensor there, so that the host does not wait for it.
+    step: Any = counter.item() if counter.is_cpu else counter.to(first_param.device)
     debias = 1 - beta1**step
     root_debias = math.sqrt(1 - beta2**step) if counter.is_cpu else (1 - beta2**step) ** 0.5
     variance_key = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
@@ -214,11 +219,13 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
             roots = tuple(root.float().clamp_(min=_LEAST_FP16_ROOT) for root in roots)
 
         if counter.is_cpu:
+            # Numerator and denominator are multiplied by root_debias, which saves a pass.
             ahead = torch._foreach_sub(seen, momenta, alpha=1 / debias)
             rate = lr * share * root_debias
             torch._foreach_add_(roots, group["eps"] * root_debias)
         else:
-            # Both `ahead` and `rate` have the opposite sign here.
+            # `debias` is a tensor, and so cannot be an `alpha`. Subtracting in place gives `ahead` the
+            # opposite sign, which `rate` undoes.
             ahead = torch._foreach_div(momenta, debias)
             rate = -lr * share
             torch._foreach_sub_(ahead, seen)
@@ -228,8 +235,9 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
 
 
 def _correct_sgd(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
-    # SGD's buffer is a sum of gradients, not their mean.
+    """Apply weights -= lr * share * (gain * gradient - momentum buffer)."""
     lr = float(group["lr"])
+    # SGD's buffer is a sum of gradients, not their mean. A steady gradient makes it `gain` times as large.
     gain = (1 - group["dampening"]) / (1 - group["momentum"])
     for weights, gradients, momenta in _batches(states, "momentum_buffer"):
         seen = _gradients_seen(weights, gradients, group["weight_decay"], maximize=group["maximize"])
@@ -253,6 +261,7 @@ def _gradients_seen(weights: _Tensors, gradients: _Tensors, decay: float, *, max
 
 def _batches(states: States, *names: str) -> Iterator[tuple[_Tensors, ...]]:
     """Yield the weights, gradients and named states of as many parameters as one GPU launch should take."""
+    # A row is (weights, gradient, *states) of one slice. Each yield transposes the rows into those kinds.
     rows: list[_Tensors] = []
     elements = 0
     max_elements = _SLICE.get(states[0][0].device.type, _SLICE["cuda"])

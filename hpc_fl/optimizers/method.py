@@ -108,6 +108,7 @@ class Method:
         if small_share is not None:
             method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
         elif codec != method.codec:  # The smallest tensors get the least that they can have had.
+            # The codec took at most _CHUNKS_SHARE of the bits. The rest went to elements of 16 bits.
             method = cls._of(codec, _bits_of(codec) * (1 / _CHUNKS_SHARE - 1) / 16)
         follows = saved.startswith("{") and bool(json.loads(saved).get("follows_optimizer"))
         return replace(method, as_released=method.corrects and as_released, follows_optimizer=follows)
@@ -192,6 +193,7 @@ def _codecs() -> Iterator[Codec]:
 
 
 def _fits(codec: Codec, ratio: float) -> bool:
+    """Return whether the codec's bits per element, with room for headers, are within ``ratio`` of 32."""
     bits = 32 * ratio / (_QUANTISER_HEADROOM if codec.rounds_to_nearest else _HEADROOM)
     return _bits_of(codec) <= (_CHUNKS_SHARE * bits if codec.selects else bits)
 

@@ -63,6 +63,7 @@ def absence_faults(state: Collection[str], saved: object, prefix: str = "") -> I
 
 def reduction_faults(state: State, n: int, prefix: str = "") -> Iterator[str]:
     """Check the state of a compressed reduction of ``n`` elements. It need not have a residual yet."""
+    # ``server`` is the residual of the shard that a rank sums, and ``place`` is (its start, the ranks).
     residual, server, place = (state.get(name) for name in (RESIDUAL, SERVER, PLACE))
     if server is not None or place is not None:
         yield from absence_faults(state, [RESIDUAL, SERVER, PLACE], prefix)
@@ -106,6 +107,7 @@ def layout_faults(buckets: Any, known: Collection[object], *, complete: bool) ->
     is_list_of_lists = isinstance(buckets, list | tuple) and all(
         isinstance(bucket, list | tuple) and bucket for bucket in buckets
     )
+    # None is no valid member, so a malformed layout fails the next check.
     members = [member for bucket in buckets for member in bucket] if is_list_of_lists else [None]
     all_known = all(isinstance(member, int | str) and member in known for member in members)
     if not all_known or len(set(members)) < len(members) or (complete and 0 < len(members) < len(known)):

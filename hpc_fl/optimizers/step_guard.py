@@ -120,6 +120,7 @@ class StepGuard:
             self._watch_overshoot(sketch.double())
 
     def _watch_overshoot(self, sketch: Tensor) -> None:
+        """Count an overshoot if several gradients in a row reverse the last one and set a record length."""
         length = float(sketch.norm())
         reverses = float(sketch.dot(self._last)) < _REVERSED * length * float(self._last.norm())
         self._streak = self._streak + 1 if reverses and length > _RECORD * self._longest else 0
@@ -133,6 +134,7 @@ class StepGuard:
 
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
+        # The zeros are unused places, which keep the layout of stored states.
         counters = self._last.new_tensor([self._overshoots, self._streak, 0, 0, self._longest, 0])
         reversal_state = {_STATE: torch.cat([counters, self._last])} if self._may_overshoot else {}
         return self._oscillation.state() | reversal_state

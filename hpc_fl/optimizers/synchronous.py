@@ -76,6 +76,7 @@ class SynchronousOptimizer(LocalOptimizer):
         route = Route(self.levels, self.scheme).arguments(self.codec)
         self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
+        # With error feedback, what is decoded for a parameter without a gradient joins its next gradient.
         self._bucket.share = float(self._reduction.feedback)
 
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
@@ -85,6 +86,7 @@ class SynchronousOptimizer(LocalOptimizer):
         if self._transport.size > 1:
             self._watch.check_sparsity(self.optimizer, self.codec, 'codec="qtopk"', advice)
 
+        # Under a coarse codec, momentum needs extrapolated steps, and a guard against oscillation.
         delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
         is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
         reversals = self.lookahead is None and can_diverge(self.optimizer)
@@ -144,6 +146,8 @@ class SynchronousOptimizer(LocalOptimizer):
         gradient = bucket.flat
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
 
+        # Every rank receives every rank's note: a character for each gradient (sparse, dense or missing),
+        # then a mark for each halving. All ranks use the most halvings, so that their steps stay equal.
         note = bucket.kinds.encode() + _HALVED * (self._guard.halvings if self._guard else 0)
         reduced = self._reduction.allreduce(gradient, weight, self.steps, note)
         if reduced.weight > 0:

@@ -92,6 +92,7 @@ class Bucket:
     def take(self, parameter: nn.Parameter) -> bool:
         """Copy the parameter's gradient (zeros if it has none) into the bucket. Return whether it is full."""
         gradient = parameter.grad
+        # The step's first gradient begins to overwrite the last result, which the caller may have kept.
         if len(self._missing) == len(self.parameters) and not self._holds_gradient(parameter):
             self._reallocate_if_referenced()
         is_full = self.put(parameter, gradient if has_gradient(parameter) else None)
@@ -150,6 +151,7 @@ class Bucket:
 
     def _reallocate_if_referenced(self) -> None:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""
+        # Only the bucket's own views use the storage. A count of 0 is unknown, and so reallocates.
         if 0 < _storage_uses(self.result) <= self._storage_uses:
             return
         has_separate_input = self.flat is not self.result
@@ -174,10 +176,11 @@ class Bucket:
         """
         kinds_by_parameter = zip(*everyone, strict=True)
         for (parameter, view), kinds in zip(self._result_views.items(), kinds_by_parameter, strict=True):
+            # SPARSE < DENSE < NONE, so the kind is NONE only if no rank had a gradient.
             kind = min(kinds)
             if kind != NONE:
                 self.carry.pop(parameter, None)
-            elif self.share and (finite or view.isfinite().all()):
+            elif self.share and (finite or view.isfinite().all()):  # See ``share`` in the class's docstring.
                 self.carry[parameter] = view * (self.share * self.damping)
             yield parameter, view, kind
 
@@ -249,6 +252,7 @@ def give_placeholders(optimizer: Optimizer) -> None:
         parameter.grad = torch.zeros_like(parameter)
         parameter.grad.is_placeholder = True
 
+    # All calls for one optimiser share one hook.
     pre_hooks = optimizer._optimizer_step_pre_hooks.values()
     hook = next((pre_hook for pre_hook in pre_hooks if isinstance(pre_hook, _Placeholders)), None)
     if hook is None:
@@ -258,14 +262,15 @@ def give_placeholders(optimizer: Optimizer) -> None:
 
 
 class _Placeholders:
-    """The step pre-hook that resets placeholders. It stays, because torch iterates over the hooks then."""
+    """The step pre-hook that resets placeholders. It cannot remove itself while torch runs the hooks."""
 
     def __init__(self) -> None:
         self.parameters: list[Tensor] = []
 
     def __call__(self, *_: object) -> None:
         while self.parameters:
-            if not has_gradient(parameter := self.parameters.pop()):
+            parameter = self.parameters.pop()
+            if not has_gradient(parameter):
                 parameter.grad = None
 
 

@@ -50,6 +50,7 @@ class BucketQueue:
     def mark_full(self, bucket: Bucket) -> None:
         """Send a full bucket and the full ones that follow it, unless an earlier bucket is still missing."""
         self._full.add(bucket.number)
+        # The number of buckets in flight is also the number of the next one to send.
         while len(self._in_flight) in self._full:
             self._send_next()
 
@@ -120,8 +121,8 @@ class Buckets(BucketQueue):
         self.passes = passes
         self.watched: Sequence[nn.Parameter] = ()
         self.parameters: Sequence[nn.Parameter] = ()
-        self._order: dict[nn.Parameter, None] = {}
-        self._passed = 0
+        self._order: dict[nn.Parameter, None] = {}  # An ordered set: the parameters as their gradients came.
+        self._passed = 0  # The backward passes of this step that have finished.
         self._task: int | None = None  # The first backward pass of a process has the id 0.
         self._seen_this_pass: set[nn.Parameter] = set()
         self._repeated: set[nn.Parameter] = set()
@@ -167,6 +168,8 @@ class Buckets(BucketQueue):
 
     def _on_gradient(self, parameter: nn.Parameter) -> None:
         """Handle a newly accumulated gradient. This is the post-accumulate-grad hook."""
+        # This is the first gradient after an exchange. Either it adds to the reduced gradients, or the
+        # script has cleared those and a new step begins.
         if self.exchanged and self._were_kept(parameter):
             self.reopen()
         elif self.exchanged:
@@ -177,6 +180,7 @@ class Buckets(BucketQueue):
         self._order[parameter] = None
 
         may_overlap = self._reducer.may_overlap()
+        # Each backward pass has its own task id, so a new id marks the first gradient of a pass.
         task = torch._C._current_graph_task_id()
         if task != self._task:
             self._task = task
@@ -190,6 +194,7 @@ class Buckets(BucketQueue):
             self._repeated.add(parameter)
         self._seen_this_pass.add(parameter)
         bucket = self.bucket_of.get(parameter)
+        # With gradient accumulation, only the step's last pass sends.
         if bucket is not None and self._passed + 1 >= self.passes:
             self._send_early(parameter, bucket)
 
@@ -201,6 +206,9 @@ class Buckets(BucketQueue):
         other_grads = [param.grad for param in self._versions if param is not first]
         if any(map(is_nonzero, other_grads)):
             return True
+
+        # The others are zero, or there are none. They were kept only if none is None, and if ``first`` still
+        # has the same tensor, which nothing but this accumulation has changed.
         if first not in self._versions or first.grad is None or any(grad is None for grad in other_grads):
             return False
         identity, version = self._versions[first]
@@ -227,6 +235,7 @@ class Buckets(BucketQueue):
     def _on_backward_end(self) -> None:
         """Count a finished backward pass, unless it is the nested pass of a reentrant checkpoint."""
         self._task = None
+        # Walking the stack is skipped if every parameter has its gradient, as the pass is then complete.
         if self._seen_this_pass and (
             len(self._seen_this_pass) == len(self.parameters) or not in_nested_backward()
         ):
@@ -252,7 +261,7 @@ class Buckets(BucketQueue):
         """Record that local gradients were added to the reduced ones, so that another exchange is due."""
         self.forget()
         self.added = True
-        self._passed = self.passes - 1
+        self._passed = self.passes - 1  # The running pass counts as the step's last.
 
     def forget(self) -> None:
         super().forget()
@@ -325,6 +334,7 @@ def agree_on_order(transport: Transport, arrived: Iterable[int], count: int) -> 
 
     ``arrived`` lists the parameters that received a gradient on this rank. The others follow, the last first.
     """
+    # dict.fromkeys keeps the first occurrence of each index.
     order = np.array([*dict.fromkeys([*arrived, *reversed(range(count))])], np.int64)
     transport.broadcast(order)
     return [int(index) for index in order]

@@ -1,4 +1,10 @@
-"""The step guard of DDP's and Horovod's buckets, which reads each mean gradient one step late."""
+"""The step guard of DDP's and Horovod's buckets, which reads each mean gradient one step late.
+
+A guard watches a *sketch*, a short linear image of the mean gradient, for oscillations. It then damps the
+residuals and halves the extrapolation of the steps. The ranks agree on that through their *notes*, the short
+texts that they gather at the start of each step. A rank that wants the guard adds a word such as ``guard2``,
+whose number counts the halvings.
+"""
 
 import warnings
 from collections.abc import Collection

@@ -33,7 +33,13 @@ from hpc_fl.optimizers.step_guard import sketch_of
 
 
 class Undelivered(NamedTuple):
-    """The results of a bucket's exchange that its delivery needs."""
+    """The results of a bucket's exchange that are needed later, when the result is written to the bucket.
+
+    Attributes:
+        own_norm: The norm of this rank's local gradient, if the method damps residuals.
+        small_result: The reduced elements of the smallest tensors, which bypass the codec.
+        failed: Whether a NaN or an infinity was seen.
+    """
 
     own_norm: Tensor | None
     small_result: Tensor | None
@@ -109,6 +115,7 @@ class BucketReductions:
         self._signature = CallSignature(settings)
         self._nodes = find_nodes(self._transport, settings, wanted=self._route.levels != 1)
 
+        # Find where the smallest tensors lie in each bucket. They are sent as bf16 instead of by the codec.
         parameters = [param for bucket in buckets for param in bucket.parameters]
         smallest = self.method.smallest(parameters) if self.method else set()
         for bucket in buckets:
@@ -162,6 +169,7 @@ class BucketReductions:
         agreement = self._agree(weight, round_, discarded)
         checks = Checks() if self.deferred else None
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
+        # Each rank's note has the numbers of its discarded buckets, and may have a word for the guard.
         words = {word for note in set(agreement.notes) for word in note.split()}
         self._damps = self.method is not None and self.method.corrects
         self.guard.agree(words)
@@ -194,6 +202,7 @@ class BucketReductions:
         call = self._call
         reduction = self.of(bucket)
         own_norm = self._begin_damping(bucket)
+        # Take the smallest tensors out, so that the codec sees zeros in their place.
         small = None
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
@@ -229,7 +238,8 @@ class BucketReductions:
             return
 
         measured = values.cpu()  # the local and the reduced gradient's norms, if any, then the sketch
-        if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
+        if self.guard.is_active:
+            # The buckets' sketches are summed. The roll keeps their first elements from sharing one place.
             sketch = measured[len(norms) :]
             earlier = self.guard.sketch
             self.guard.sketch = sketch if earlier is None else earlier.roll(bucket.n) + sketch
@@ -274,7 +284,8 @@ class BucketReductions:
         total = 1.0 if self._mean else sum(self._call.weights)
         as_released = self.method is not None and self.method.as_released
         # A true mean gradient is no longer than the weighted mean of the ranks' norms.
-        bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
+        # Earlier releases used this rank's own norm instead.
+        bounds = own[rank] if as_released else (weights[counted] / weights.sum()) @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
             bucket.damping = residual_damping(bound, result / total)
 

@@ -1,4 +1,9 @@
-"""Applies the correction of :mod:`hpc_fl.strategies.delay` to the outer steps of a script."""
+"""Applies the correction of :mod:`hpc_fl.strategies.delay` to the outer steps of a script.
+
+A *coarse* codec, such as 1-bit or top-k, leaves much of each update in the error-feedback residual. That
+delay can make the outer momentum oscillate. The correction extrapolates the outer step, and a *guard* damps
+the residuals if the run oscillates all the same.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,8 @@ class Correction:
         """Give the exchange of each fragment a new guard, if it needs one."""
         self._across = across
         self._exchanges = exchanges
-        self._delay = replace(self._delay, has_residuals=across.transport.size > 1)  # One encodes nothing.
+        # A single island encodes nothing, and so has no residuals.
+        self._delay = replace(self._delay, has_residuals=across.transport.size > 1)
         for exchange in exchanges:
             exchange.guard = self._new_guard()
 
@@ -90,6 +96,7 @@ class Correction:
         self._local_lr = highest["lr"]
         self._is_adaptive = not highest["is_sgd"]
 
+        # The warnings depend on the inner optimiser, which is first known now.
         if not self._has_begun and self._across.island.first:
             only_averages = isinstance(self.server, FedAvgM) and not self.server.momentum
             name = "fedavg" if only_averages else getattr(self.server, "name", "")
@@ -130,7 +137,8 @@ class Correction:
         """Check a saved state, which must name the same method on all ranks (collective)."""
         saved = state.get(_STATE, torch.tensor([self._was_corrected, 0, 0]))
         is_on = saved.shape == (3,) and bool(saved[0])
-        if self._across.max(int(is_on))[0] != is_on or saved.shape != (3,):
+        [is_on_anywhere] = self._across.max(int(is_on))
+        if is_on_anywhere != is_on or saved.shape != (3,):
             yield f"{_STATE} is missing, or is not that of the other ranks"
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
@@ -140,6 +148,7 @@ class Correction:
         self._local_lr = saved[1]
         self._is_adaptive = bool(saved[2])
 
+        # Unless the user has decided, a run continues with or without the correction, as it began.
         if self._switch is None and self.is_coarse:
             if not was_on and _STATE not in state and self._exchanges[0].guard and self._across.island.first:
                 self._warn(

@@ -1,4 +1,9 @@
-"""DiLoCo whose islands can be lost and can join. :mod:`hpc_fl.optimizers.diloco` explains its commits."""
+"""DiLoCo whose islands can be lost and can join. :mod:`hpc_fl.optimizers.diloco` has the whole schedule.
+
+A *generation* is one group of islands, which lasts until an island is lost or joins. A *commit* is a copy of
+the outer state in memory, from which the next generation continues. The *journal* holds this island's updates
+that are still in flight, so that they can be sent again. In a *roll call*, the islands vote on what they do.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +108,7 @@ class ElasticDiLoCo(DiLoCo):
         ELASTIC_LOOPS.add(id(self))
 
     def _enter(self) -> Membership:
+        """Join the run: through the launcher's ticket if there is one, or else through fault-tolerant MPI."""
         if (ticket := Ticket.from_environment()) is None:
             ranks = own_transport(self.comm, DILOCO)
             if ranks.size > 1 and runtime.launched() is not None and not runtime.ulfm():
@@ -149,6 +155,7 @@ class ElasticDiLoCo(DiLoCo):
         return self._repeated(self._meet)
 
     def _meet(self) -> bool:
+        """Exchange and commit the current step. Return whether an update was applied. A fault repeats it."""
         if not self._unfinished:
             # The recovery has found this step committed, or has moved on to a later one.
             return True
@@ -161,6 +168,7 @@ class ElasticDiLoCo(DiLoCo):
 
         if self._streams.sends(step):
             self._watch.mark_synchronised()
+        # The step has succeeded, so a recovery must no longer take back its writes to the model.
         self._revertible.accept()
         self.steps = step
         self._unfinished = False
@@ -193,6 +201,7 @@ class ElasticDiLoCo(DiLoCo):
                 self._stop(ended)
 
     def _snapshot(self, step: int) -> Snapshot:
+        """Return what a commit holds: the shared outer state, and this island's residuals under its name."""
         shared, residuals = self._journaled.committable()
         shared["buffers"] = self._shard.read(self._revertible.buffers)
         synchronised = set(self._shard.parameters)
@@ -269,12 +278,15 @@ class ElasticDiLoCo(DiLoCo):
             fragment.exchange.restore(party_substates(residuals, f"{number}"))
 
         is_new = self._islands[self.rank] not in found.meta["islands"]
+        # A new island starts at the commit. So does one whose interrupted step was committed after all, and
+        # it keeps that step's writes. Any other island takes back the writes of its interrupted step.
         if is_new or snapshot.round > self.steps:
             self._revertible.accept()
             self.steps = snapshot.round
             self._unfinished = False
         self._revertible.revert()
 
+        # The survivors may have trained on since the commit. A new island joins at their latest step.
         self._ahead = int(allgather_integers(attempt.transport, self.steps).max())
         if is_new:
             self._load_global(snapshot.tensors, found.meta)
@@ -312,12 +324,13 @@ class ElasticDiLoCo(DiLoCo):
             last = max(commits, key=lambda commit: commit.order)
             self._select_committed(last.meta)
             streamed_names = [name for part in self._streams.names.values() for name in part]
+            # The commit synchronises other parameters than the streams. Rebuild them without other islands.
             if streamed_names != self._shard.parameters:
                 self._free()
                 group = self._transport  # It still tells the script which island this is.
                 self._connect_islands(solo(), resumed=True)
                 self._transport = group
-            self._journaled.load(last.shared, [(0, 0.0)] * self.fragments)
+            self._journaled.load(last.shared, [(0, 0.0)] * self.fragments)  # No fragment is due.
             self._load_global(last.shared, last.meta)
             self.steps = last.round
         raise exit_for(ended, has_state=bool(commits)) from None
@@ -355,7 +368,8 @@ class ElasticDiLoCo(DiLoCo):
         self._leave()
 
     def _merge_or_wait(self, steps: int, *, own_model: int) -> int:
-        if self.steps != steps:  # This island was frozen, and has woken up in an earlier step of the others.
+        # A recovery has moved ``steps``: this island was stalled, and has woken up after the others went on.
+        if self.steps != steps:
             raise RunEndedError("the other islands finish without this one", 0, finished=True)
         step = super()._merge_or_wait(steps, own_model=own_model)
         if not step:

@@ -62,6 +62,7 @@ def _fingerprint(tensor: Tensor) -> Tensor:
     full_rows_end = len(data) - len(data) % (8 * _COLUMNS)
     terms = data[full_rows_end:].long()
     if full_rows_end:
+        # A view as int64 needs an offset that is a multiple of 8 bytes.
         aligned = data.clone() if data.storage_offset() % 8 else data
         terms = torch.cat([aligned[:full_rows_end].view(torch.int64).view(-1, _COLUMNS).sum(0), terms])
     # Odd factors lose no bit, and a high power keeps small changes from cancelling.

@@ -75,6 +75,7 @@ class Island:
         """
         if not self.replica_groups:
             return False
+        # The checksum adds up the floats' bits as integers.
         sums = [part.float().view(torch.int32).sum(dtype=torch.int32) for part in parts]
         # The sum wraps, so the order of its terms does not matter.
         total = torch.stack(sums).sum(dtype=torch.int32).long() if sums else torch.tensor(0)
@@ -146,14 +147,19 @@ def island_of(module: nn.Module, names: Collection[str], words: Words = DILOCO) 
         for name, parameter in layer.module.named_parameters()
         if name not in layer.parameters_to_ignore
     }
-    (first_name, island), *others = (
-        (
-            name,
-            _island_of_mesh(parameter) if is_dtensor(parameter) else ddp_islands.get(id(parameter), Island()),
-        )
-        for name, parameter in module.named_parameters()
-        if name in names
-    )
+
+    # A parameter is distributed by FSDP2 or by DDP, or else it is local to this rank.
+    named_islands: list[tuple[str, Island]] = []
+    for name, parameter in module.named_parameters():
+        if name not in names:
+            continue
+        if is_dtensor(parameter):
+            named_islands.append((name, _island_of_mesh(parameter)))
+        else:
+            named_islands.append((name, ddp_islands.get(id(parameter), Island())))
+
+    # Different group objects are fine if they hold the same ranks.
+    (first_name, island), *others = named_islands
     for name, other in others:
         if other != island and _ranks(other) != _ranks(island):
             raise ModelError(

@@ -1,4 +1,8 @@
-"""The record from which an island repeats its uncommitted outer steps with other islands."""
+"""The record from which an island repeats its uncommitted outer steps with other islands.
+
+A *commit* is a copy of the outer state in memory, to which the surviving islands return after a fault. A
+fragment is *due* from the step that sends it until the step that applies its result.
+"""
 
 from __future__ import annotations
 
@@ -122,11 +126,13 @@ class JournaledStreams(IslandStreams):
         self._send_recorded(number, round_, total)
 
     def _send_recorded(self, number: int, step: int, total: float) -> None:
+        """Start a fragment's exchange from the journal, and record the state that the exchange changes."""
         sent = self._sent.setdefault(number, Sent([], {}))
         fragment = self.fragments[number]
         sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
         sent.guard = self.correction.guard_state(number)
         self.serve(fragment.exchange)
+        # The exchange may overwrite its input, so the journal gives it a copy.
         fragment.under_way = fragment.exchange.start(map(_copy, sent.updates), step, total=total)
         self.in_flight.add(number)
 
@@ -175,6 +181,7 @@ class JournaledStreams(IslandStreams):
     def resend(self, committed: int, done: int) -> None:
         """Repeat the exchanges in flight at step ``committed``, and those that began up to step ``done``."""
         delay = self.strategy.delay
+        # Mark what was sent after the commit, then send everything in its original order.
         for step in range(committed + 1, done + 1):
             for fragment in self._due_to_send(step):
                 fragment.due = step + delay

@@ -215,6 +215,7 @@ class DiLoCo(OuterLoop, FixedOptions):
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
         codec = self._codec
         is_named = isinstance(self.codec, str)
+        # A codec from the user keeps its tensor shapes, unless the synchronised parameters have changed.
         if (is_named or self._shard.parameters != self._initial) and isinstance(codec, Spec):
             codec = fit_codec(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
         return open_exchange(

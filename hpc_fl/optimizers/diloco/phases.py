@@ -75,6 +75,7 @@ class PhasedExchange:
         no_autocast = torch.autocast(self._device.type, enabled=False)
         try:
             with no_inference_mode, no_autocast, self._side.after_current(self._device):
+                # Run up to the next transfer. SOON follows a few bytes that only announce the data.
                 while next(phases) is SOON:
                     pass
             self._phases = phases
@@ -161,12 +162,14 @@ class PhasedStreams(IslandStreams):
 
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
         """See Streams. Nothing is launched, so one rank alone may call this."""
+        # A finished exchange, or one of a single transfer, can be waited for without the other ranks.
         if self._flight is None or self._input is None or not self._flight.exchange.is_running:
             return super().state()
 
         fragment = self._flight.fragment
         own_update = self._input.update
         self._side.join()
+        # Save the state from before the exchange. Hide the exchange meanwhile, or the base class would wait.
         in_flight = fragment.under_way
         fragment.under_way = None
         try:
@@ -175,6 +178,7 @@ class PhasedStreams(IslandStreams):
         finally:
             fragment.under_way = in_flight
 
+        # The island's own update takes the place of the result, and UNSENT makes a load send it again.
         shared["update"][fragment.place] = 0.0 if own_update is None else own_update
         unsent = torch.tensor([self.fragments.index(fragment), own_update is not None])
         return shared | {UNSENT: unsent}, kept

@@ -48,7 +48,11 @@ def replace_non_finite(
     *,
     is_stuck: bool,
 ) -> None:
-    """Give each ``changed`` tensor of ``names`` that is not finite the other islands' mean (collective)."""
+    """Give each ``changed`` tensor of ``names`` that is not finite the other islands' mean (collective).
+
+    A tensor with a NaN in all islands is lost. That raises ModelError if every island ``is_stuck``, and
+    otherwise only warns.
+    """
     if not across.agree(digest(shard.whole_shapes(names))) or not names:
         return
 
@@ -68,7 +72,8 @@ def replace_non_finite(
         f"{shard.words.name}: a NaN has reached {few(lost)} in all {shard.words.islands}, so none can "
         "restore the values. Resume from a checkpoint, and update these tensors only after a finite loss."
     )
-    if lost and not across.vote(int(not is_stuck))[0]:  # The training may not depend on these tensors.
+    # The training may not depend on these tensors, so it continues while any island is not stuck.
+    if lost and not across.vote(int(not is_stuck))[0]:
         raise ModelError(message)
     if lost and across.island.first and across.transport.rank == 0:
         logger.warning(message)

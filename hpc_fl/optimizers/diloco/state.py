@@ -70,7 +70,9 @@ def check_state(
     island = across.island
     words = shard.words
     require_intact_on_all(across, tensor_faults(state))
-    if not island.leads:  # such a replica needs only the schedule
+    # A replica that does not lead needs only the schedule. It empties the vectors, and drops the entries of
+    # the codecs and the guards, whose names have a dot.
+    if not island.leads:
         state = {
             name: tensor[:0] if name in vectors else tensor
             for name, tensor in state.items()
@@ -83,6 +85,7 @@ def check_state(
     fits = (
         names is not None and len(state["due"]) == fragments and _fits(state, shard, island, names, vectors)
     )
+    # The maximum of -steps gives the earliest step of any rank.
     misfit, last, negated_first = across.max(int(not fits), steps, -steps)
     if misfit or names is None:
         model_numel = sum(map(prod, shard.whole_shapes(names or shard.parameters)))

@@ -55,6 +55,7 @@ class TrainingWatch:
 
     def before_step(self) -> None:
         """Record what the inner step has trained."""
+        # Count down, then renew the parameters that this step has trained.
         self._trained_for = {name: steps - 1 for name, steps in self._trained_for.items() if steps > 1}
         for name, tensor in self._tensors.items():
             if tensor.requires_grad:
@@ -110,7 +111,8 @@ class TrainingWatch:
         names = self._shard.names
         groups = (set(self._shard.parameters), self.known, self._changed)
         rows = [[int(name in group) for name in names] for group in groups]
-        # A second bit, because torch.distributed.checkpoint could not load earlier tables into a larger one.
+        # Bit 1 of row 2 marks the frozen parameters whose values have changed. It is not a fifth row, because
+        # torch.distributed.checkpoint could not load earlier tables into a larger one.
         changed = set(self.frozen.changed())
         rows[2] = [flag + 2 * (name in changed) for name, flag in zip(names, rows[2], strict=True)]
         return torch.tensor([*rows, [self._trained_for.get(name, 0) for name in names]])

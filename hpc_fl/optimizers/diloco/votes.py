@@ -70,6 +70,7 @@ def vote_on_parameters(
             "frozen ones cannot be matched. Build the same model."
         )
 
+    # An idle island trains nothing any more, so its parameters count as CHANGED at most.
     island_uses = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
     highest_use = dict(zip(own, across.vote(*island_uses), strict=True))
 
@@ -79,5 +80,6 @@ def vote_on_parameters(
     averaged: dict[str, bool] = {}
     for name, use in zip(own, island_uses, strict=True):
         if name not in staying and (name in before or highest_use[name] != Use.FROZEN):
+            # An island that has left a newly unfrozen parameter untouched does not count in its mean.
             averaged[name] = name in before or use != Use.FROZEN or highest_use[name] == Use.WRITTEN
     return trained, averaged

@@ -67,11 +67,14 @@ class OneBitLamb(Moments):
         in_warmup = self.steps < self.warmup
         reduced = self._refresh(weight) if in_warmup else self._compressed_step(weight)
         if reduced.weight > 0:
+            # The letters are those of the module's docstring. _growth uses ``model.grads`` as scratch memory,
+            # so it must run before u is written there.
             growth = None if in_warmup else self._growth()
             direction = torch.div(self.momentum, self.denominator, out=self.model.grads)
             for part, age in self._by_age(direction, column=0):
                 part.div_(1 - self.betas[0] ** (age + 1))
 
+            # Each layer's step is u + decay x, times c in the warm-up and times r * a afterwards.
             plain_norms = decayed_norms = self._norms(direction)
             if self.weight_decay:
                 decayed_norms = self._norms(direction.add_(self.model.params, alpha=self.weight_decay))
@@ -96,7 +99,7 @@ class OneBitLamb(Moments):
 
     def _compressed_step(self, weight: float) -> Reduced:
         """Exchange compressed momentum, and update the variance with the gradient that its change implies."""
-        if self.steps == self.warmup:
+        if self.steps == self.warmup:  # The first such step fixes each layer's root mean square of momentum.
             sizes = torch.tensor([layer.stop - layer.start for layer in self._layers])
             magnitudes = self._norms(self.momentum) / sizes.sqrt().to(self.magnitudes)
             self.magnitudes.copy_(torch.where(magnitudes > 0, magnitudes, 1.0))
@@ -106,6 +109,7 @@ class OneBitLamb(Moments):
         reduced = self._exchange(momentum, weight)
         if reduced.weight > 0:
             self._preserve_unused(momentum)
+            # g = (m - beta1 m_before) / (1 - beta1), computed in the memory of m_before.
             self._update_variance(self.momentum.mul_(-beta1).add_(momentum).div_(1 - beta1))
             self.momentum.copy_(momentum)
         return reduced

@@ -5,6 +5,9 @@ mean gradient and t the number of the step, from 1:
 
     m <- beta1 m + (1 - beta1) g          v <- beta2 v + (1 - beta2) g^2
     d = sqrt(v / (1 - beta2^t)) + eps     x <- (1 - lr * decay) x - lr / (1 - beta1^t) * m / d
+
+An element is *idle* while its variance is 0. It is *late* if its first gradient comes after the variance was
+frozen. A *note* is a few bytes that each rank sends to all others along with a reduction.
 """
 
 from abc import abstractmethod
@@ -233,7 +236,9 @@ class Moments(PerStep):
         idle = self.idle
         if frozen:
             self._record_late(momentum)
-        not_finite = momentum.sum() * 0  # Clamping would hide an infinity, which must exclude this rank.
+        # Clamping would hide an infinity, which must exclude this rank. The product is NaN if the sum is not
+        # finite and 0 otherwise, and is added to the first element after the clamp.
+        not_finite = momentum.sum() * 0
         self._to_wire(momentum, self._most_local_step * unit)
         momentum[:1].add_(not_finite)
 

@@ -99,6 +99,7 @@ class ZeroOneAdam(Moments):
         return reduced
 
     def _exchange_step(self, weight: float, frozen: bool) -> Reduced:
+        """Average u, the sum of rho * m since the last exchange, and redo those steps with the mean."""
         params = self.model.params
         rate = self._rate
         local_steps, rate_sum, decay_product, weight_sum = self._since.tolist()
@@ -112,6 +113,7 @@ class ZeroOneAdam(Moments):
         reduced = self._exchange(gathered, weight + weight_sum, frozen=frozen, unit=rate_sum + rate)
         if reduced.weight > 0:
             self._had_grad = [False] * len(self._had_grad)
+            # Return to the parameters of the last exchange, which all ranks share.
             if local_steps:
                 params.copy_(self.anchor)
                 self._save_unused()
@@ -127,6 +129,8 @@ class ZeroOneAdam(Moments):
         decayed = self.betas[0] ** local_steps or 1.0  # without beta1 there is no m
         for segment, has_grad in zip(self.model.segments, self.model.has_grad, strict=True):
             if not has_grad:
+                # Without gradients, m has only decayed, so the synchronised one is m / decayed. Replace what
+                # the steps have added to the sum by that m times the sum of rho.
                 gathered = segment.of(momentum)
                 m = segment.of(self.momentum)
                 gathered.add_(m, alpha=(rate_sum + self._rate) / decayed - self._rate * self.betas[0])
@@ -151,7 +155,9 @@ class ZeroOneAdam(Moments):
         self.momentum.copy_(self._local_momentum())
         self._record_late(self.momentum)
         self.momentum.index_fill_(0, self.idle, 0.0)
-        not_finite = self.momentum.sum() * 0  # An infinity must still exclude this rank from the exchange.
+        # Clamping would hide an infinity, which must exclude this rank from the exchange. The product is NaN
+        # if the sum is not finite and 0 otherwise.
+        not_finite = self.momentum.sum() * 0
         self._clamp(self.momentum, self._most_local_step)
         self.momentum[:1].add_(not_finite)
 

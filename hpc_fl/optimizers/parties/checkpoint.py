@@ -78,6 +78,7 @@ class PartyCheckpoint:
         # A tuple is saved whole, so its entries may differ from those of a new object.
         others = tuple((name, stateful.state_dict()) for name, stateful in self.others.items())
         unused = [not optimizer.state for optimizer in self.optimizers]
+        # dcp.load also asks for a state, as a template to fill. Only a load has a reader.
         if "storage_reader" in call:
             self._check_layout(call)
         else:
@@ -99,6 +100,7 @@ class PartyCheckpoint:
             optimizer.state.clear()
 
     def _pop_frozen(self, model: dict[str, Any]) -> dict[str, Any]:
+        """Remove the parameters that were frozen at the start and still are, and return them."""
         still_frozen = (name for name, param in self.model.named_parameters() if not param.requires_grad)
         shared = {_WRAPPERS.sub("", name) for name in still_frozen if name in self.federation.frozen}
         return {name: model.pop(name) for name in list(model) if name in shared}
@@ -109,6 +111,7 @@ class PartyCheckpoint:
         self._other_layout = ""
         layouts = _saved_layouts(call["storage_reader"])
         is_misfit = False
+        # A checkpoint may hold several federations. Take this party's ranks in each that has no more parties.
         possible = [sizes[rounds.party] for sizes in layouts.values() if max(sizes) < rounds.parties]
         if layouts:
             prefix, sizes = next(iter(layouts.items()))
@@ -151,9 +154,8 @@ class PartyCheckpoint:
         # The keys are (name, dtype).
         saved_hashes = saved.get(_HASHES, {})
         hashes = self.rounds.frozen_hashes()
-        if wrong := few(
-            [key[0] for key in hashes if key in saved_hashes and saved_hashes[key] != hashes[key]]
-        ):
+        differing = [key[0] for key in hashes if key in saved_hashes and saved_hashes[key] != hashes[key]]
+        if wrong := few(differing):
             logging.getLogger(__name__).warning(
                 f"FedAvg: {federation.key} has got another party's values of the frozen {wrong}. Restore "
                 "their initial values now. In future, pass dcp.save the entry itself, on all ranks."
@@ -192,6 +194,7 @@ def _dcp_arguments() -> dict[str, Any]:
 
 
 def _is_on_all_ranks(call: Mapping[str, Any]) -> bool:
+    """Return whether all ranks of the job take part in this save or load, so that collectives are safe."""
     if not call or call.get("no_dist") or not call.get("use_collectives", True) or not dist.is_initialized():
         return False
     return default_group_is_the_job() and dist.get_world_size(call["process_group"]) == dist.get_world_size()

@@ -194,6 +194,7 @@ class FedAvg(FixedOptions):
         states = state if isinstance(state, Mapping) else {}
         # Another rank's state cannot be loaded, but it still tells the error message the saved layout.
         packed = states.get(self.key, next(iter(states.values()), None))
+        # A state is (method, (name, tensor), (name, tensor), ...).
         is_state = isinstance(packed, tuple) and packed and isinstance(packed[0], str)
         method, *items = packed if is_state else ("another rank or program",)
         entries = dict(items)

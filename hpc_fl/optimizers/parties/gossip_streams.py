@@ -1,4 +1,8 @@
-"""A round of gossip between parties that consist of several ranks."""
+"""A round of gossip between parties that consist of several ranks.
+
+The ranks of one party form an *island*. Each holds a shard of the model, of which there may be several
+replicas. Only the first replica of a shard *leads*: it gossips, and hands the result to the other replicas.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,16 @@ _OWN_MODEL: Final = f"row.{MODEL}"
 
 @dataclass(eq=False, kw_only=True)
 class GossipStreams(PartyStreams):
-    """Mixes each shard with its counterparts in the neighbouring parties. ``agreed`` is this party's own."""
+    """Mixes each shard with its counterparts in the neighbouring parties.
+
+    There is no global model. ``agreed`` is this party's own shard as the last round has left it, and is empty
+    on a rank that does not lead.
+
+    Attributes:
+        method: The gossip algorithm.
+        topology: The graph, with one node per party.
+        ledger: Counts the bytes sent.
+    """
 
     method: Decentralised
     topology: Topology
@@ -38,7 +51,11 @@ class GossipStreams(PartyStreams):
         self._start_gossip(short_rounds=False)
 
     def _start_gossip(self, *, short_rounds: bool) -> None:
-        """Start again from ``agreed``, which must be equal in all parties (collective)."""
+        """Start again from ``agreed``, which must be equal in all parties (collective).
+
+        ``short_rounds`` says that the local optimiser's momentum outlasts a round. The compressed gossip
+        method is chosen to be stable with that.
+        """
         self.close()
         self._short_rounds = short_rounds
         if self.across.island.leads:
@@ -46,33 +63,49 @@ class GossipStreams(PartyStreams):
                 self.across.transport, self.agreed, self.topology, self.method, self.codec,
                 statistics=self._statistics, local_momentum=short_rounds, ledger=self.ledger,
             )  # fmt: skip
+            # From now on ``agreed`` is the gossip's own buffer, which each mixing step updates in place.
             self.agreed = self._gossip.tensors()[_OWN_MODEL]
 
     def meet(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
     ) -> bool:
-        if self.carries_momentum and not self._has_mixed:  # The first round shows which method is stable.
+        """Mix the trained model with the neighbours' models, load the result, and return True (collective).
+
+        ``steps`` is the number of this round, from 1. Gossip does not use the other arguments.
+        """
+        # Only the first round's local steps show whether their momentum outlasts a round. Nothing has been
+        # mixed yet, so the gossip can still be replaced by one that is stable in that case.
+        if self.carries_momentum and not self._has_mixed:
             self._start_gossip(short_rounds=True)
         self._has_mixed = True
 
         shard = self.shard
         island = self.across.island
         names = self.shard.parameters
-        values = shard.empty(names if island.leads else ())
-        mean = self._mean_of_differing_replicas(names)
+
+        # 1. The leader computes update = trained shard - agreed. If the replicas differ, as under no_sync,
+        # their mean stands for the trained shard. Subtracting ``agreed`` as the model received it keeps the
+        # rounding of 16-bit parameters out of the update.
+        update = shard.empty(names if island.leads else ())
+        replica_mean = self._mean_of_differing_replicas(names)
         if island.leads:
-            shard.subtract_written(names, self.agreed, values, mean)
-        if not self._admit(values):
-            values.zero_()
+            shard.subtract_written(names, self.agreed, update, replica_mean)
+
+        # 2. A party that is not finite drops this round's training, and returns to its last running
+        # statistics (BatchNorm). It still gossips, because its neighbours wait for it.
+        if not self._admit(update):
+            update.zero_()
             shard.write(shard.statistics, self._statistics)
         self._statistics = self.across.mean_inside(shard.read(shard.statistics))
 
+        # 3. The leader gossips agreed + update. The results are left in ``agreed`` and ``_statistics``.
         if self._gossip is not None:
-            self._gossip.begin(local_momentum=self._short_rounds)
-            self._gossip.stepped(self.local_lr)
-            self._gossip.mix(values.add_(self.agreed), steps - 1, self._statistics)
-        del values
+            self._gossip.begin(local_momentum=self._short_rounds)  # It acts only in the first round.
+            self._gossip.stepped(self.local_lr)  # The whole round counts as one local step.
+            self._gossip.mix(update.add_(self.agreed), steps - 1, self._statistics)
+        del update  # This frees its memory before a replica's buffer for the broadcast is allocated.
 
+        # 4. Every replica loads its leader's results. global_params() broadcasts ``agreed``.
         self._statistics = island.from_leader(self._statistics)
         shard.write(shard.statistics, self._statistics)
         shard.write(names, self.global_params())
@@ -99,7 +132,7 @@ class GossipStreams(PartyStreams):
 
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
         gossip_state = {} if self._gossip is None else self._gossip.state()
-        gossip_state.pop(_OWN_MODEL, None)
+        gossip_state.pop(_OWN_MODEL, None)  # It is ``agreed``, which is saved as "params".
         shared = self.shared_state() | {_METHOD: torch.tensor([self._has_mixed, self._short_rounds])}
         return shared, {self.across.transport.rank: gossip_state}
 

@@ -43,6 +43,7 @@ def party_mesh(
     if needs_start:
         _start(backend, timeout)
 
+    # Group the ranks by node. GROUP_RANK tells apart torchrun's agents, which may share a host.
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     hosts: list[object] = [None] * dist.get_world_size()
     dist.all_gather_object(hosts, (host, os.environ.get("GROUP_RANK")))
@@ -54,6 +55,7 @@ def party_mesh(
         torch.cuda.set_device(device_rank(local_rank) % torch.cuda.device_count())
 
     ranks = _divide(list(nodes.values()), ranks_per_party)  # (parties, ranks per party)
+    # The columns of ``ranks`` run across the parties, and its rows inside them. [0] is this rank's group.
     groups = [
         dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0]  # type: ignore[no-untyped-call]
         for rows in (ranks.T, ranks)
@@ -96,6 +98,7 @@ def _start(backend: str, timeout: timedelta) -> None:
 
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
     transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
+    # Rank 0 serves torch's store, and tells the others its address.
     store = None
     endpoint = None
     if transport.rank == 0:

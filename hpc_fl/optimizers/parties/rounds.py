@@ -85,6 +85,7 @@ class PartyRounds(OuterLoop):
             scheme = "exact" if codec and codec.collectives[:1] == ("sparse",) else "auto"
             route = Route(levels=1, scheme=scheme)
             return open_exchange(self._transport, self.ledger, codec, n, device, route, local=False)
+        # Gossip has its own mixers, so the fragment gets an empty exchange.
         return open_exchange(self._transport, self.ledger, None, 0, device, Route(), local=False)
 
     def _make_streams(self, **parts: Any) -> PartyStreams:
@@ -148,6 +149,7 @@ class PartyRounds(OuterLoop):
         """Load a result of :meth:`own_frozen`. Every rank of the party must call this."""
         names = self._shard.names
         tensors = self._shard.all_parameters()
+        # Only the first replica has saved these shards. It tells the others which they are, then sends them.
         flags = self._island.from_leader(torch.tensor([int(number in saved) for number in range(len(names))]))
         for number in flags.nonzero()[:, 0].tolist():
             part = local_part(tensors[names[number]])

@@ -33,6 +33,7 @@ def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
 
 def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrategy:
     """Return the strategy for an object or a name. The default is the first that suits a script's loop."""
+    # The strategies by name that need nothing from the local loop but the trained model.
     table: dict[str, type[AnyStrategy]] = {
         name: resolve_name(f"{strategies.__name__}.{spec.made_by}")
         for name, spec in SPECS.items()
@@ -44,7 +45,8 @@ def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrateg
         table = {name: kind for name, kind in table.items() if _only_steps(kind)}
 
     if given is None or (isinstance(given, str) and given in table):
-        return table[given or next(iter(table))]()
+        default_name = next(iter(table))
+        return table[given or default_name]()
     if isinstance(given, str) or type(given) not in table.values() or getattr(given, "overlap", False):
         raise ConfigError(
             f"strategy: got {given!r} {'with' if gossips else 'without'} a topology, expected one of "

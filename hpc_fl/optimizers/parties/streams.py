@@ -1,4 +1,7 @@
-"""The base of all rounds between parties, and the round with a weighted mean and a server step."""
+"""The base of all rounds between parties, and the round with a weighted mean and a server step.
+
+These classes reuse DiLoCo's streams, in which the ranks of one party are called an *island*.
+"""
 
 from __future__ import annotations
 
@@ -149,6 +152,7 @@ class ServerStreams(PartyStreams):
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         super()._apply(fragment, parties)
         self._size_update(0)
+        # A party that has not entered the mean drops this round's running statistics.
         if not self._entered:
             self.shard.write(self.shard.statistics, self._statistics)
         self.average_buffers(self._entered)
