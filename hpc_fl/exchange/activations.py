@@ -58,7 +58,7 @@ class Activations:
         self.transforms.per_party({_KIND: rows}, range(len(rows)), number)
         if self.mechanism is not None:
             rows = self.mechanism.release_rows([rows], party)[0].to(rows.dtype)
-        # The difference is zero, but carries the gradient.
+        # A straight-through estimator: the difference is zero, but carries the gradient.
         return rows + (activations - activations.detach())
 
     def add_up(self, own: Tensor, number: int) -> Tensor | None:
@@ -88,6 +88,7 @@ class Activations:
         wait_for(send_payload(self.transport, self.ledger, payload, ranks, _KIND))
 
     def _received(self, like: Tensor, ranks: Sequence[int]) -> list[Tensor]:
+        """Receive one tensor from each of ``ranks``, with the shape, dtype and device of ``like``."""
         dtype = like.dtype if self.codec is None else torch.float32
         # A buffer stays NaN if its sender had no finite values to encode.
         buffers = [torch.full((like.numel(),), torch.nan, dtype=dtype) for _ in ranks]

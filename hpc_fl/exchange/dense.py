@@ -55,6 +55,7 @@ class DenseExchange(Exchange):
         message_layout = reduce(add, layouts)
         self._message = message_layout.zeros() if self.memory is None else self.memory[: message_layout.n]
 
+        # The buffers and the tail are views of the one message.
         bounds = accumulate((layout.n for layout in layouts), initial=0)
         *buffers, self._tail = (self._message[start:stop] for start, stop in pairwise(bounds))
         self._host_tail = self._tail.numpy() if self._tail.is_cpu else None
@@ -92,6 +93,7 @@ class DenseExchange(Exchange):
     def _result(self) -> ExchangeResult:
         weight, loss, parties, left_out, stop = self._tail.tolist()
         outbox = self._outbox
+        # The sums were divided by the expected total weight. Correct that to the weight that has arrived.
         outbox.rescale(outbox.total, weight)
         plain_bytes = round(parties) * self._party_bytes
         return ExchangeResult(

@@ -53,6 +53,7 @@ class ExactRows:
             if segment.name in exact and segment.stop > segment.start:
                 tensors.append(slice(start, segment.stop - segments[0].start))
             elif segment.name in padding:
+                # An embedding is (rows, width), and ``padding`` gives the number of its padding row.
                 start += padding[segment.name] * segment.shape[1]
                 rows.append(slice(start, start + segment.shape[1]))
         return cls(names, tensors + rows, tensors)

@@ -242,6 +242,7 @@ class Exchange(ABC):
         return communicate()
 
     def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
+        """Open the round, then transform each local update and add it to the outgoing message."""
         self.left_out = []
         self._open(round_, total)
         earlier_feedback = self._feedback_state() if self.tracked else {}
@@ -268,6 +269,7 @@ class Exchange(ABC):
                 self._state_before[party] = {name: residual.clone() for name, residual in residuals.items()}
 
     def _prepared(self, updates: Updates) -> Updates:
+        """Apply ``damping`` to the updates in place, and give the ``failing`` parties a NaN loss."""
         for name, factor in self.damping.items():
             updates.buffers[name].mul_(factor)
         if not self.failing:
@@ -276,16 +278,19 @@ class Exchange(ABC):
         return replace(updates, losses=updates.losses.masked_fill(fails.to(updates.losses.device), torch.nan))
 
     def _finish(self) -> ExchangeResult:
+        """Decode the aggregate, pass it through the guard and the transforms, and return the result."""
         with self.spans("decode"):
             result = self._result()
             if self.exact_rows.ranges:
                 result = copy_with(result, buffers=self.exact_rows.written_back(result.buffers))
 
+            # Now that the exclusions are known, the round can say which parties have counted.
             ended = self._ended([*result.left_out, *result.superseded])
             noise_only = not result.weight > 0 and not result.refused and self.transforms.always
             result = copy_with(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
             self._guard_against_oscillation(result, ended.local_lr)
 
+            # The tracked buffers are copied, to learn what the transforms change in them.
             untransformed = {name: result.buffers[name].clone() for name in self.tracked}
             if result.changes:
                 self.transforms.serve(ended)

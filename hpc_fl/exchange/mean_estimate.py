@@ -120,9 +120,13 @@ class MeanEstimate:
             exact.copy_(on_host)
 
         # This rank has sent the other ranks' shards once, and its own shard to each other rank.
+        # That is (message - own shard) + (ranks - 1) * own shard.
         sent = message.nbytes + (transport.size - 2) * shard_bytes + ring_bytes(exact.nbytes, transport.size)
         self._ledger.add("measuring", sent)
-        return bool((_scales(message) & _EXPONENT != _EXPONENT).all())
+
+        # Every rank has received the same message, so all of them see a scale that is not finite.
+        exponents = _scales(message) & _EXPONENT
+        return bool((exponents != _EXPONENT).all())
 
     def distance(self, rows: Tensor, count: int) -> float:
         """Estimate the root mean squared distance of ``count`` vectors from their exact mean.
@@ -163,6 +167,7 @@ def _add(messages: Message, flips: Array, out: Tensor) -> None:
 
 
 def _scales(messages: Message) -> NDArray[np.uint16]:
+    """Return the bits of each block's bfloat16 scale, which are its first two bytes."""
     return np.ascontiguousarray(messages[..., :2]).view(np.uint16)[..., 0]
 
 
@@ -182,12 +187,14 @@ def _sketches(rows: Tensor, generator: np.random.Generator) -> Tensor:
     for part in parts_of(rows):
         lines += _line_sums(part, start, column_signs.to(part.device))
         start += part.shape[1]
+    # (B, 256) -> (B, 16, 16) -> (B, 16): each projection sums 16 of the lines.
     return (lines * line_signs).view(len(rows), -1, _PROJECTIONS).sum(1)
 
 
 def _line_sums(part: Tensor, start: int, signs: Tensor) -> Tensor:
     """Return each line's signed sum (B, 256) over ``part``, the rows' elements from ``start`` on."""
     width = len(signs)
+    # A spare line takes the empty tail of a part that ends with the last line.
     sums = part.new_zeros(len(part), ROTATED_BLOCK + 1)
 
     # The part has ``head`` elements of its first line, then full lines, then ``tail`` elements of its last.

@@ -60,7 +60,7 @@ class Outgoing:
         self._numbers += contribution.weight, contribution.loss
         for data in encoded:
             self._body += data
-            self._body += bytes(-len(data) % 8)
+            self._body += bytes(-len(data) % 8)  # Zeros up to a multiple of 8 bytes.
         self.payload_bytes += sum(payload.nbytes for payload in contribution.payloads)
 
     def pack(self, stop: bool) -> bytes:
@@ -103,6 +103,7 @@ class Incoming:
                 f"expected round {round_} with {buffers}"
             )
 
+        # The dtype and length of the head's parts. ``numbers`` alternates between a weight and a loss.
         layout = ("int64", head.n), ("int64", None), ("float32", 2 * head.n)
         ids, left_out, numbers = (part.tolist() for part in validated_parts(head, data, *layout))
         contributions = []

@@ -82,6 +82,7 @@ class MixingProbe:
         sums = np.array([rounds[place] for place in measured])
         if measured:
             self._transport.allreduce(sums)
+        # ``totals`` is (<actual, prescribed>, ||prescribed||^2, the level of rounding errors).
         shares = {
             place: float(totals[0] / totals[1])
             for place, totals in zip(measured, sums, strict=True)

@@ -8,6 +8,9 @@ There is one rule: the aggregates grow, although they lead nowhere. Growth alone
 gradients of a deep network grow tenfold as it leaves its first plateau. But those gradients add up, whereas
 the aggregates of an oscillation cancel, and so their path is many times as long as their sum.
 
+The *length* of an aggregate is its L2 norm, and the *path* is the sum of the recent lengths. The *detour* is
+the path divided by the length of the aggregates' sum, for which a short linear *sketch* stands in.
+
 The aggregate is all that the guard looks at, so privacy guarantees are unaffected.
 """
 
@@ -67,10 +70,10 @@ class OscillationGuard:
     alarms: int
     damping: float
     _rounds: int
-    _waited: int
-    _average: float
-    _calmest: float
-    _harmless: float
+    _waited: int  # The rounds since the last alarm, or since the learning rate last rose.
+    _average: float  # The moving average of the aggregates' lengths.
+    _calmest: float  # The lowest such average since then, or 0 if there is none yet.
+    _harmless: float  # A length up to this never raises an alarm.
     _path: float
     _local_lr: float
     _sums: np.typing.NDArray[np.float64]
@@ -119,7 +122,8 @@ class OscillationGuard:
         if self._waited >= _WINDOW and self._average:
             # The centre lags behind a spike, which the sum itself has followed at once.
             cancels = self._path > _SPIKE_DETOUR * np.linalg.norm(total)
-            self._judge(self._average, float(np.linalg.norm(centre)) if cancels else inf)
+            progress = float(np.linalg.norm(centre)) if cancels else inf  # Infinity rules out an alarm.
+            self._judge(self._average, progress)
 
     def _judge(self, length: float, progress: float) -> None:
         """Raise the damping if the average ``length`` has grown, and the path has led nowhere."""
@@ -132,7 +136,8 @@ class OscillationGuard:
         explained = sqrt(filled / _WINDOW) if self._rounds <= filled and not self.detected else 1.0
         growth = length / self._calmest / explained
 
-        # Growth makes up for up to half of the detour.
+        # Strong growth lowers the detour that is allowed, by up to half. Bounded updates cannot grow much, so
+        # they always get that lowest limit.
         urgency = 2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0)
         allowed = _MOST_DETOUR * progress / urgency
         if growth > self.growth and length > self._harmless and self._path > allowed:
@@ -190,6 +195,7 @@ def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
         # The sum of squares, followed by the sums of the elements at each position modulo ``width``.
         total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
         for chunk in torch.split(part.detach().reshape(-1), _CHUNK if part.is_cuda else _CPU_CHUNK):
+            # Pad both ends to whole rows, so that an element's column does not depend on the chunks.
             padding = offset % width, -(offset + len(chunk)) % width
             values = torch.nn.functional.pad(chunk, padding).double()
             total[0] += values.dot(values)

@@ -71,6 +71,7 @@ class Outbox:
         if self._stale and len(updates.party_ids) == 1 and updates.buffers.keys() == self.buffers.keys():
             return self._begin_with(updates)
 
+        # A buffer may be split across devices. ``parts`` holds its rows (B, length of the part) on each.
         entering = list(updates.party_ids)
         left_out = []
         weights = updates.weights
@@ -91,6 +92,7 @@ class Outbox:
         if not entering:
             return left_out
 
+        # Add sum_b shares[b] * rows[b] to each buffer.
         self.clear_if_stale()
         shares = weights / np.float32(self.total)
         scale = torch.from_numpy(shares)
@@ -110,6 +112,7 @@ class Outbox:
         """
         losses = updates.losses.cpu()
         share = (updates.weights / np.float32(self.total)).item()
+        # Write each buffer's part on each device, and stop at the first that is not finite.
         finite = math.isfinite(losses.item()) and all(
             self._write_scaled(row, share, total)
             for name, buffer in self.buffers.items()

@@ -129,6 +129,7 @@ class PayloadExchange(Exchange):
             for name, encoder in self.encoders.items():
                 payloads.append(encoder.encode(party, self._round, rows[name]))
         except NotFiniteError:
+            # The buffers before the failed one have already changed their residuals.
             for encoder in list(self.encoders.values())[: len(payloads)]:
                 encoder.take_back()
             raise
@@ -208,10 +209,12 @@ class PayloadExchange(Exchange):
         parties = [contribution.party_id for _, contribution in weighted]
 
         if name == STATISTICS and self.statistics is not None:
+            # Running statistics have a robust rule of their own. They are the end of the global model.
             assert self._context.agreed is not None
             current = self._context.agreed[-len(buffer) :]
             buffer.copy_(self.statistics(self._rows(weighted, place, name), parties, current))
         elif name == STATISTICS or self.aggregator is None:
+            # The weighted mean needs no rows, because each payload is added to the buffer directly.
             for rank, contribution in received:
                 self._decode(rank, contribution, place, name, contribution.weight / weight, buffer)
                 if name in self.tracked and rank == self.transport.rank:
@@ -219,6 +222,7 @@ class PayloadExchange(Exchange):
                         name, contribution.party_id, self._rows([(rank, contribution)], place, name)[0]
                     )
         else:
+            # Any other rule needs all decoded updates at once.
             weights = torch.tensor(
                 [contribution.weight for _, contribution in weighted],
                 dtype=buffer.dtype,

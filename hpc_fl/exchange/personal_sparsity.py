@@ -35,7 +35,7 @@ class PersonalSparsifier(Plain):
         """Store the global model and the parties' state. Return whether the models are personalised."""
         self.agreed = params
         self.parties = parties
-        return type(self) is PersonalSparsifier
+        return type(self) is PersonalSparsifier  # Under the subclass below, parties keep only residuals.
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
         """Return the model (n,) with which each of these parties starts its local training."""
@@ -43,6 +43,7 @@ class PersonalSparsifier(Plain):
         for party in parties:
             models.append(self.agreed.clone())
             if state := self.parties.get(party):
+                # The party takes the global values where it has sent elements, and its own elsewhere.
                 n = len(state["taken"])
                 agreed = self.agreed[:n]
                 taken = place_like(state["taken"], agreed)

@@ -75,6 +75,8 @@ class NoisySumExchange(SumExchange):
         self._noise = noise = _noise_of(self)
         self._adaptive = noise.clip if isinstance(noise.clip, AdaptiveClip) else None
         self._variance = 1.0
+        # ``_variance`` multiplies the noise's variance, so that the fewest parties that may form a sum still
+        # add the full noise between them.
         if noise.where == "distributed":
             self._variance = max(1.0, self.expected / parties_needed(self.threshold, self.expected))
         if self.transport.rank == 0:
@@ -84,6 +86,7 @@ class NoisySumExchange(SumExchange):
     def _event(self, round_: Round | None, known: float) -> Event:
         """Describe a round in which one rank knows up to the fraction ``known`` of the noise's variance."""
         noise = self._noise
+        # Only the noise that a rank has not drawn itself protects the other parties from that rank.
         hidden = 1 - self._variance * known
         if noise.where == "central" or hidden < 1e-9:
             return noise.event(round_)
@@ -111,9 +114,11 @@ class NoisySumExchange(SumExchange):
         # The parties of an absent site add no noise, so the others divide all of it among themselves.
         self._present = sum(map(len, self._cohort_by_rank))
         known = max(map(len, self._cohort_by_rank)) / self._present if self._present else 0.0
+        # Secure aggregation sums int32, so the grid must be coarse enough for the bound to fit.
         min_step = 0.0 if self.secure is None else self._bound / _INT32
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
 
+        # Adaptive clipping adds one number to the sum: the parties' votes on the clipping norm.
         votes = [] if self._adaptive is None else [torch.zeros((), dtype=torch.float32)]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
         self._contributors = 0
@@ -146,6 +151,8 @@ class NoisySumExchange(SumExchange):
 
     def _communicate(self) -> None:
         mechanism = self._mechanism
+
+        # 1. Share the number of contributors, and record the round's privacy cost.
         # Under secure aggregation, the loss is not sent in the clear.
         local_sums = np.array(
             [len(self._counted), self._loss if self.secure is None else 0.0, 0.0], np.float64
@@ -158,6 +165,7 @@ class NoisySumExchange(SumExchange):
         contributors, loss, _ = self._facts.sums.sum(0).tolist()
         self._contributors = round(contributors)
 
+        # 2. Sum the integers, with noise. A round that was opened before takes its kept result instead.
         if self.secure is None:
             integers = self._in_the_clear(self._sum.on_host())
             self._loss = loss
@@ -167,6 +175,7 @@ class NoisySumExchange(SumExchange):
             self._replay()
             return
 
+        # 3. Convert back to floats. The divisor is the expected number of parties, not the actual one.
         sums = self._sum.shaped(mechanism.to_float(integers))
         votes = 0.0
         del self._sum
@@ -187,6 +196,7 @@ class NoisySumExchange(SumExchange):
             self._adaptive.receive(self._kept_number("votes"))
 
     def _in_the_clear(self, integers: Tensor) -> Tensor:
+        """Sum without masks. Rank 0 adds all the noise, and int32 is sent if the sum is sure to fit."""
         if self.transport.rank == 0:
             integers += self._mechanism.noise(len(integers))
         if self.transport.size > 1:
@@ -218,6 +228,7 @@ class NoisySumExchange(SumExchange):
         return integers if in_shares else self._with_central_noise(integers)
 
     def _with_central_noise(self, integers: Tensor) -> Tensor:
+        """Add all the noise to an opened sum on rank 0, and broadcast the result."""
         if self.transport.rank == 0:
             integers += self._mechanism.noise(len(integers), self._variance)
         declare(self.transport, OPENED_SUMS).broadcast(integers)
@@ -298,6 +309,8 @@ class LocalNoiseExchange(Exchange):
         return self.inner._choose(updates)
 
     def _add(self, updates: Updates) -> None:
+        # Every party is sent with the weight 1, even one that has failed. Only the valid ones count as
+        # contributors and report their loss.
         ids = np.array(updates.party_ids)
         valid = updates.weights > 0
         failed = valid & np.isin(ids, self._noise.non_finite)

@@ -129,8 +129,10 @@ class ReducedExchange(Exchange):
             self.transport, self.ledger, outbox.sums, len(self.left_out), self._asks_stop
         )
 
+        # Scale this rank's sum so that the sum over all ranks is the mean of the parties that contribute.
         weight = float(self._totals.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)
+        # The paired buffers are sent times the round's share of all parties' weight. _result undoes that.
         self._round_share = weight / (self._all_weight or weight or 1.0)
         for name in self.paired:
             outbox.buffers[name].mul_(self._round_share)
@@ -142,12 +144,12 @@ class ReducedExchange(Exchange):
             self._in_flight = []
         outbox = self._outbox
         totals = self._totals
-        if self.memory is not None:
+        if self.memory is not None:  # A deferred reduction writes its result only now.
             compressed_part(self.reductions["update"]).deliver(outbox.buffers["update"])
 
         # The parties of a rank that the reduction has excluded do not count.
         lost_ranks = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
-        entered = totals.sums.copy()
+        entered = totals.sums.copy()  # (ranks, 3): weight, weighted loss and number of parties
         entered[lost_ranks] = 0
         weight, loss, parties = entered.sum(0).tolist()
 
@@ -158,7 +160,7 @@ class ReducedExchange(Exchange):
         if own_weight > 0:
             for name, retained in self.retained.items():
                 self._charge_error(name, retained, own_weight, weight)
-        if lost_ranks:
+        if lost_ranks:  # The shares were computed from a total that included those ranks.
             outbox.rescale(float(totals.sums[:, 0].sum()), weight)
 
         return ExchangeResult(
@@ -188,6 +190,7 @@ class ReducedExchange(Exchange):
             return
         error = state[RESIDUAL] * (1 - retained)
         state[RESIDUAL] = state[RESIDUAL] * retained
+        # A rank that sums a shard for all ranks has a second residual, which begins at state["place"][0].
         if "server" in state:
             # The error of a shard stems from all ranks, so parties of little weight take only a part at once.
             taken = (1 - retained) * min(1.0, self.transport.size * own_weight / weight)
@@ -197,6 +200,7 @@ class ReducedExchange(Exchange):
             part.add_(place_like(shard, part), alpha=taken)
             state["server"] = shard * (1 - taken)
         reduction.restore(state)
+        # The error is in units of the mean. The factor converts it to units of one party's update.
         self._tracker.adjust(name, self._outbox.parties, error, -(self._all_weight or weight) / own_weight)
 
     def _scale_residuals(self, factor: float, result: ExchangeResult) -> None:

@@ -3,6 +3,10 @@
 Each rank adds up the weighted updates of its own parties, and masks that sum before it is sent
 (:mod:`hpc_fl.privacy.secure_sum`). Who takes part, and with which weight, is sent in the clear. Under
 ``data.local``, :mod:`hpc_fl.privacy.opened` decides whether a round's sum may be opened.
+
+To *open* a sum is to reveal it. A resumed run must not open a round's sum again with other members, because
+the difference of the two sums could reveal an update. Such a round is *repeated*, and replays the result that
+was *kept* from the first time.
 """
 
 from __future__ import annotations
@@ -259,6 +263,7 @@ class SecureExchange(SumExchange):
             self.transport, self.ledger, public_sums, len(self.left_out), self._asks_stop
         )
         self._weight, _, self._parties = facts.sums.sum(0).tolist()
+        # The ranks whose parties have any weight.
         present = np.flatnonzero(facts.sums[:, 0]).tolist()
         self._among(present)
 

@@ -73,6 +73,7 @@ class SharedIndices:
         self._pending.clear()
         key = rng.key(self.codec.seed, round_)
         chosen = torch.from_numpy(random_indices(key, self.n, self.amount).astype("int64"))
+        # The random indices stay if there are no shapes, or no residuals yet.
         if self.shapes:
             squares = torch.zeros(self.n, dtype=torch.float32)
             for party in parties:
@@ -118,6 +119,7 @@ class SharedIndices:
     def of(self, party: int, row: Tensor) -> Tensor:
         """Return the values that a party sends of its update ``row`` (n,) plus its residual."""
         if not self.decay:
+            # Without error feedback, the factor n / k makes a random selection unbiased.
             return self._selected(row) * (self.n / self.amount if self.codec.unbiased else 1.0)
 
         whole = row + place_like(self._residuals[party], row) if party in self._residuals else row.clone()

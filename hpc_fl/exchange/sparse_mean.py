@@ -33,6 +33,7 @@ class _Sums(NamedTuple):
         return _Sums(indices, self.values[inside], self.weights[inside])
 
     def plus(self, other: _Sums) -> _Sums:
+        """Merge two sets of entries, adding the values and the weights at indices that both have."""
         backend = backend_of(self.values)
         room = self.indices.size + other.indices.size
         indices = backend.empty(room, "int32")
@@ -107,6 +108,7 @@ def _entries(codec: Codec, payload: Payload, scratch: Tensor) -> tuple[Array, Ar
     if reading.indices is not None and reading.values is not None:
         return _without_zeros(reading.indices, reading.values)
     codec.decode(payload, scratch)  # A user's codec need not list its entries.
+    # ``out`` is an array over ``scratch``, and so holds the decoded values now.
     dense = move_like(out, out)
     [indices] = dense.nonzero()
     has_one_section = len(sections_of(out.size)) == 1

@@ -59,9 +59,11 @@ class ADMM(AdmmSpec, Dual):
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         assert self.round.agreed is not None
+        # The state ``way`` is s, so the global model x minus s is the initial model.
         return proximal_dual_hook(self.rho, parties, self.round.agreed[: len(state[WAY])] - state[WAY])
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
+        # The cohort's mean update times its share of all weight is sum_i p_i (x_i - x).
         move = update.mul_(self.round.share)
         if self.l1:
             state[_MEAN].add_(move)

@@ -153,6 +153,7 @@ def allocate_mixed_buffers(strategy: Decentralised, params: Tensor, count: int) 
     """
     rows = {MODEL: params.expand(count, -1).clone()}
     for name, length in strategy.travels(len(params)).items():
+        # A buffer of one element is a scalar weight, unless the whole model has only one element.
         dtype = torch.float64 if length == 1 < len(params) else torch.float32
         rows[name] = params.new_zeros(count, length, dtype=dtype)
     return rows

@@ -143,6 +143,7 @@ class FeedbackDelay:
                 f"with local {local} up to 21 points in our benchmark. Use {self.interface.four_bits}."
             )
 
+        # Recommend the smallest codecs that kept the accuracy with this strategy and local optimiser.
         keeps_accuracy = {name: (strategy, local) not in losers for name, losers in _LOSERS.items()}
         if keeps_accuracy["onebit"]:
             remedy = self.interface.named_codec.format("onebit")
@@ -154,13 +155,14 @@ class FeedbackDelay:
         if (strategy, local) in _LOSERS.get(codec, ()):
             yield f"{codec} {advice}."
 
+        # Very sparse top-k needs enough rounds. Those measured at 1% are scaled by an element's waiting time.
         ratio = getattr(self.codec, "ratio", None) if codec == "topk" else None
         if ratio is None or ratio >= _HARMLESS_RATIO:
             return
         fewest_rounds = _TOP_K_ROUNDS_AHEAD if starts_ahead else _TOP_K_ROUNDS
         needed = fewest_rounds.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
         run_rounds = _MEASURED_ROUNDS if rounds is None else rounds
-        if run_rounds < needed - 0.5:
+        if run_rounds < needed - 0.5:  # The advice rounds ``needed``, and following it must end the warning.
             cause = f"topk sends an average element only every {1 / ratio:.0f} rounds"
             if rounds is not None:
                 cause += f", and this run has {rounds}"

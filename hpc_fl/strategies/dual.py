@@ -43,7 +43,8 @@ class Dual(OffsetStrategy):
 def proximal_dual_hook(strength: float, parties: PartyStates, origin: Tensor | None = None) -> StepHook:
     """Return the hook that makes local steps follow g + strength (x_i - x + s_i - s).
 
-    x and s belong to the version that the party started from. s is x minus ``origin``, or 0 without one.
+    g is the gradient, x_i the party's model, and s_i the sum of its earlier updates. x is the global model
+    that the party started from, and s is x minus ``origin``, or 0 without one.
     """
 
     def correct(party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:

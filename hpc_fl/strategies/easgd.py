@@ -39,12 +39,14 @@ class EASGD(EasgdSpec, OffsetStrategy):
         for party in party_ids:
             starts.append(params.clone())
             if party_state := parties.get(party):
+                # Both offsets count from the initial model, so their difference is x_i - x.
                 starts[-1][: len(state[WAY])] += party_state[WAY] - state[WAY]
         return starts
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         pull = self.rho * self.round.local_lr
         for party, update in zip(trained.party_ids, trained.update, strict=True):
+            # ``update`` is x_i' - x, so the new x_i is x + (1 - a) update.
             parties[party] = {WAY: state[WAY] + (1 - pull) * update}
         return {"update": trained.update}
 
@@ -53,6 +55,7 @@ class EASGD(EasgdSpec, OffsetStrategy):
         return {WAY: state[WAY] + delivery.reported["update"] - pull * delivery.applied["update"]}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
+        # ``update`` is the parties' mean, and the formula has their sum.
         pull = self.rho * self.round.local_lr * len(self.round.counted)
         params.add_(update, alpha=pull)
         state[WAY].add_(update, alpha=pull)

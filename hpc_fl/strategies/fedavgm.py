@@ -46,5 +46,6 @@ class FedAvgM(FedAvgMSpec, Strategy):
         if not (self.round.lookahead and self.round.undelayed):
             take_step(params, update, momentum, lookahead=self.round.lookahead)
             return
+        # Some ranges of the update arrive without delay, and are not extrapolated.
         for place, lookahead in lookahead_by_range(len(params), self.round.lookahead, self.round.undelayed):
             take_step(params[place], update[place], momentum[place], lookahead=lookahead)

@@ -43,7 +43,7 @@ class FedBuff(FedBuffSpec, Strategy):
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):
             if self.compensate and party in trained.behind:
-                # The update stands for the gradient -update / step_length.
+                # The update stands for the gradient -update / step_length, and ``behind`` is x - x_start.
                 step_length = self.round.step_length(party)
                 if step_length:
                     factor = -self.compensate / step_length

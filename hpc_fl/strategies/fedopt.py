@@ -34,6 +34,7 @@ class _Adaptive(AdaptiveSpec, Strategy):
         m = state["m"]
         v = state["v"]
         m.lerp_(update, 1 - self.beta1)
+        # Under the delay of error feedback, a share of the step follows the newest update instead of m.
         share = newest_share(self.round.lookahead, self.beta1)
         direction = m.lerp(update, share) if share else m
         self.second_moment(v, update.square_())

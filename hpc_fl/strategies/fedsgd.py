@@ -36,6 +36,7 @@ class FedSGD(FedSgdSpec, Strategy):
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         if self.weight_decay:
+            # ``update`` is minus the mean gradient.
             update.add_(params, alpha=-self.weight_decay)
         lr = self.round.scheduled(self.lr)
         lookahead = self.round.lookahead

@@ -63,10 +63,11 @@ class Scaffold(ScaffoldSpec, FedAvg):
         return GradientHook(control)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
+        # Each row of ``change`` is a party's d_i.
         change = torch.empty_like(trained.update)
         for party, update, row in zip(trained.party_ids, trained.update, change, strict=True):
             old_variate = parties.get(party, {}).get(_VARIATE, torch.zeros_like(update))
-            if self.whole_gradient:
+            if self.whole_gradient:  # The new c_i is the full gradient. Without one, c_i stays.
                 torch.sub(trained.gradients.get(party, old_variate), old_variate, out=row)
             elif step_length := self.round.step_length(party):
                 torch.div(update, -step_length, out=row).sub_(state[_VARIATE])

@@ -41,6 +41,7 @@ def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Se
         # Leave at least one tensor for each later fragment.
         possible_cuts = range(cuts[-1] + 1, len(ends) - (fragments - number) + 1)
         ideal_end = ends[-1] * number / fragments
+        # Cut at the boundary between tensors that is nearest to an equal division.
         cuts.append(min(possible_cuts, key=lambda place: abs(ends[place - 1] - ideal_end)))
     return [segments[start:stop] for start, stop in pairwise([*cuts, len(ends)])]
 
@@ -76,6 +77,7 @@ class Fragment:
     indices: Tensor | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
+        # Zeros of the fragment's length, which take no memory.
         self.update = torch.zeros(1, dtype=torch.float32).expand(self.place.stop - self.place.start)
 
     def arrived(self, mixed: ExchangeResult) -> None:
@@ -174,6 +176,7 @@ class Streams:
         for fragment in self.fragments:
             if fragment.due:
                 self._apply(fragment, parties)
+            # A fragment that was sent after this very step has no change left.
             if steps and fragment not in self._due_to_send(steps):
                 self._send(fragment, parties, round_, total, wait=True)
                 self._apply(fragment, parties)
@@ -197,6 +200,7 @@ class Streams:
         for party_id, party in parties.items():
             change = party.model[fragment.place] - self.agreed[fragment.place]
             yield Updates([party_id], {"update": change[None]}, party.weights, party.losses)
+            # The exchange has consumed the update by the time that this generator resumes.
             if party_id in fragment.exchange.left_out:
                 self.left_out(party_id, party.model - self.agreed)
                 party.model.copy_(self.agreed)

@@ -28,10 +28,13 @@ from hpc_fl.training.seeding import Stream
 def _a_little(own: Tensor, honest: Tensor, _: torch.Generator) -> Tensor:
     """Shift the honest mean as far as possible while a majority of all updates lies even further out."""
     parties = len(own) + len(honest)
+    # For a majority, the attackers need this many honest updates beyond the forged one. With normally
+    # distributed updates, that fixes the shift in standard deviations.
     supporters = parties // 2 + 1 - len(own)
     share = (len(honest) - max(supporters, 0.5)) / len(honest)  # Attackers may be a majority of a round.
     z_score = NormalDist().inv_cdf(max(0.5, share))
-    return honest.mean(0) - z_score * honest.std(0, correction=int(len(honest) > 1))
+    correction = 1 if len(honest) > 1 else 0  # Bessel's correction would give NaN for a single update.
+    return honest.mean(0) - z_score * honest.std(0, correction=correction)
 
 
 def _gaussian(own: Tensor, _: Tensor, random: torch.Generator) -> Tensor:

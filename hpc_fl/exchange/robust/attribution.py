@@ -69,6 +69,8 @@ def contributions(
     if kept.all():
         return rows
 
+    # The rule has discarded the outliers if its result is nearer to the mean without them than to the mean
+    # of all updates, weighted or not.
     mean_of_kept = _mean(rows, weights * kept)
     means_of_all = _mean(rows, weights), _mean(rows, torch.ones_like(weights))
     if min(distance(mean, result) for mean in means_of_all) > distance(mean_of_kept, result):

@@ -24,6 +24,7 @@ from hpc_fl.training.context import Round
 
 
 def _scale(row: Tensor, radius: float) -> float:
+    """Return the factor, at most 1, that clips ``row`` to the L2 norm ``radius``."""
     length = norm(row)
     return min(1.0, radius / length if length else 1.0)
 

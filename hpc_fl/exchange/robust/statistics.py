@@ -51,6 +51,7 @@ class StatisticsMedian:
             The median (m,), on the devices of ``current``.
         """
         fresh = list(rows.cpu())
+        # A party's new report replaces its old one. ``_latest`` is ordered from oldest to newest.
         for party in parties:
             self._latest.pop(party, None)
         # The newest reports of other parties fill the rest of the window.
