@@ -174,6 +174,7 @@ def make_decentralised(config: Config) -> strategies.Decentralised:
 
 
 def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
+    """Raise ConfigError unless a user's strategy is a ``kind``. ``instead`` is advice for the other kind."""
     if isinstance(section, Custom) and not isinstance(strategy, kind):
         is_other_kind = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
         raise ConfigError(
@@ -190,6 +191,7 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
     """
     strategy = config.strategy
     solver = config.training.solver
+    # These are the exceptions above, in which the parties and the server accumulate the same state.
     paired = (strategy.spec.by_share and strategy.spec.keeps) or (solver and solver.name == "cocoa")
     by_samples = strategy.options().get("weighting", "samples") != "equal"
     return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
@@ -311,6 +313,7 @@ def _topology(
     section: Named, config: Config, transport: Transport, placement: Placement
 ) -> topology.Topology:
     options = section.options()
+    # Only a graph from a file has a path, and only a hierarchical one has a group.
     if "path" in options:
         return topology.from_file(options["path"], directed=options["directed"], size=config.parties)
     if "group" in options:

@@ -37,6 +37,7 @@ def weighting_arguments(context: RunContext, strategy: Strategy) -> dict[str, An
 
 
 def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunContext) -> NDArray[np.float64]:
+    """Return the user's weights as an array by party id. They are a list, or a mapping by party name."""
     count = context.config.parties
     names = context.parties.store.names
     if not isinstance(weights, Mapping):
@@ -48,10 +49,11 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
     names = names or tuple(map(str, range(count)))
     # Under data.local a site may be absent, so an unknown name is no error.
     unknown = [] if context.config.data.local else sorted(by_name.keys() - set(names))
-    if wrong := unknown or [name for name in names if name not in by_name]:
+    wrong = unknown or [name for name in names if name not in by_name]
+    if wrong:
+        problem = "there is no party" if unknown else "it has no weight for"
         raise ConfigError(
-            f"strategy.weighting: {'there is no party' if unknown else 'it has no weight for'} {few(wrong)}. "
-            f"Give one weight for each of {few(names)}."
+            f"strategy.weighting: {problem} {few(wrong)}. Give one weight for each of {few(names)}."
         )
     return np.array([by_name[name] for name in names], np.float64)
 

@@ -87,7 +87,7 @@ def module_for_parties(
         local_ranks=world.local_size,
         before=before,
     )
-    if kept is None or workers is not None:
+    if kept is None or workers is not None:  # A split model, which has workers, is never kept.
         built = build()
     else:
         built = kept.get((device, parties.dataset.classes), build)
@@ -127,7 +127,7 @@ def place_model(
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
     buffers = RunBuffers(config, built, device, hosted, transport.size, compression, own_hooks)
     footprint = buffers.footprint()
-    if workers is None:
+    if workers is None:  # The model stays whole on one device.
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
         built = materialized(built)
         flat = flatten_whole(config, built, world)

@@ -42,8 +42,10 @@ def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | N
         return None
     if name == "uniform" and options["size"] > config.parties:
         raise ConfigError(f"cohort.size: got {options['size']}, but there are only {config.parties} parties")
+    # A cohort of all parties has nothing to keep secret.
     if options.get("size") == config.parties or options.get("rate") == 1:
         return None
+    # All ranks draw from rank 0's random key, and not from the run's public seed.
     key = broadcast_bytes(declare(transport, SHARED_SETTINGS), secrets.token_bytes(32))
     return SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
 
@@ -66,6 +68,7 @@ def make_model_guard(
     if not guards_model(config):
         return None
     strict = config.training.dp is not None or config.privacy.epsilon is not None
+    # If the model stores private rows, the guard either raises an error or withdraws the guarantee.
     on_leak: OnLeak
     if unguarded:
         on_leak = "withdraw_earlier"
@@ -166,9 +169,10 @@ def _earlier_account(
         store.transport, lambda: (folder.predates_account(), folder.missing_noise())
     )
     account = stored.account
-    rounds = stored.missing_rounds
+    rounds = stored.missing_rounds  # The rounds that have begun and are not in the stored account.
     cost = callback.round_cost
 
+    # Without an account, the run has not begun, has lost its files, or began in a release that kept none.
     if account is None and not predates_account:
         if not rounds:
             return None
@@ -191,6 +195,7 @@ def _earlier_account(
             f"and {rounds} later rounds are charged at the most that they can have cost."
         )
 
+    # Charge the missing rounds at their highest cost, and keep the reasons that void earlier epsilons.
     if names := callback.account.names:
         account.renumber(names)
     rounds_in_flight = 1 if rounds > 0 and callback.background else 0

@@ -85,6 +85,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if context.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
         warn_of_full_link(context.exchange_context(), prints=context.world.rank == 0)
 
+    # Declare the state that parties will carry. The accountant must know it before the first round.
     context.parties.register_state(rounds.registry)
     if context.config.keeps_optimizer:
         rounds.registry.expect_party_state("optimizer")
@@ -95,12 +96,14 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
         context.record.party_state = rounds.registry.party_components
 
+    # Add the callbacks that act inside a round.
     if (guard := context.executors.guard) is not None:
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
+    # This is the noise that the codec causes, and not that of differential privacy.
     has_noise = isinstance(rounds, GlobalModelRounds) and _measures_noise(context)
-    if context.scorer is not None:
+    if context.scorer is not None:  # With the user's evaluation function, that noise is not measured.
         counter = EvaluationRounds(context.scorer.function, skips_noise=has_noise)
         rounds.callbacks = CallbackGroup([*rounds.callbacks.members, counter])
     elif has_noise:
@@ -159,6 +162,8 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     config = context.config
     model = context.model
     parties = context.parties
+
+    # Build the exchange and the scheduler. A lean rank saves GPU memory by sending from its working model.
     opened = make_opened_sums(context)
     warn_of_few_sites(context)
     is_lean = context.training_placement.division is None and lean.is_lean(
@@ -170,6 +175,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
 
+    # Collect the arguments that only some runs have.
     arguments = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
@@ -178,7 +184,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
     if context.compression.starts_ahead:
         arguments |= _step_ahead_arguments(context, exchange, is_lean=is_lean)
-    if strategy.whole_gradient:
+    if strategy.whole_gradient:  # The strategy needs each party's gradient over all its samples.
         if not config.calls_model:
             raise ConfigError(
                 f"strategy: {config.strategy.name} with these options computes gradients itself, but a run "
@@ -192,6 +198,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         )
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
 
+    # In the other modes, the scheduler applies ``cohort.first`` and ``cohort.within``.
     has_deadline = config.mode is Mode.DEADLINE
     first = config.cohort.first if has_deadline else None
     within = config.cohort.within if has_deadline else None
@@ -265,6 +272,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
     exchange = make_gossip_exchange(exchange_context, strategy, context.schedule)
     estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
+    # Only a method that takes a damped step may mix too little, and needs the probe that measures it.
     takes_full_step = exchange.mixers[MODEL].method in ("dense", "direct", "clipped", "pairwise")
     return GossipRounds(
         samples=context.parties.sizes,
@@ -285,7 +293,8 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
 def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | None) -> StreamingRounds:
     model = context.model
     steps = context.work.steps.steps
-    if context.config.exchange.secure is not None and context.config.data.local:  # a subclass of DiLoCo
+    # The configuration cannot reject this for a user's subclass of DiLoCo.
+    if context.config.exchange.secure is not None and context.config.data.local:
         raise ConfigError(
             "exchange.secure: given with a strategy that streams fragments, whose rounds send each site's "
             "loss unmasked. Use fragments: 1 and delay: 0."

@@ -81,6 +81,7 @@ def make_scheduler(
     """
     config = context.config
     if config.mode.trains_in_background:
+        # The background thread trains on a copy, because the main thread evaluates the model meanwhile.
         twin = model.twin()
         twin_buffers = LocalBuffers(twin)
         trainer = BackgroundTrainer(
@@ -91,10 +92,12 @@ def make_scheduler(
             if config.mode is Mode.OVERLAP
             else _real_time(context, trainer, model, work)
         )
-        return scheduler, scheduler, scheduler
+        return scheduler, scheduler, scheduler  # It also serves as the cohort and as the executor.
 
     if not isinstance(cohort, ArrivalScheduler):
         return Scheduler(), cohort, executor
+
+    # In virtual time, ``cohort`` is the scheduler too. Some settings need a wrapper around the executor.
     push = config.sends_apart["push"]
     pull = config.sends_apart["pull"]
     if (merge := _merger(config, model, int(np.count_nonzero(context.sizes)))) is not None:
@@ -110,6 +113,8 @@ def _real_time(
     config = context.config
     hosted = context.store.party_ids
     transport = declare(context.transport, ARRIVALS)
+
+    # Only the parties with a weight above 0 take part.
     weights = context.sizes.astype(np.float64)
     if config.training.dp is None:  # a party whose labels are all padding has nothing to learn from
         weights[:] = 0

@@ -67,7 +67,7 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
 
     require_packages()
     context.record.no_bound(_NO_BOUND)
-    *earlier, clip, _ = config.exchange.transforms
+    *earlier, clip, _ = config.exchange.transforms  # The last one is the noise.
     exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
     without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))
     event = Event("sample", noise.multiplier, "replace_one")

@@ -121,7 +121,7 @@ def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", *
 
 def bins(count: int, most: int = _MOST_BARS) -> list[tuple[int, int]]:
     """Split ``range(count)`` into at most ``most`` ranges [begin, end), equal in size except for the last."""
-    size = -(-count // most)
+    size = -(-count // most)  # rounded up
     return [(begin, min(begin + size, count)) for begin in range(0, count, size)]
 
 

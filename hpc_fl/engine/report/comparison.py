@@ -62,6 +62,7 @@ class Requirement:
         try:
             if match is None or not (match[1] in MEASURES or match[1].startswith(METRICS)):
                 raise ValueError(text)
+            # The groups are the measure, the comparison and the number.
             return cls(match[1], match[2], float(match[3]))
         except ValueError:
             raise ConfigError(
@@ -104,13 +105,17 @@ def table(groups: Sequence[RunGroup], target: float | None, console: Console) ->
         names.append(f"{first_name}, ..." if len(group.runs) > 1 else first_name)
     measures = _measures(groups, target)
 
+    # Each part is one table.
     parts = [{"name": names, **settings, **measures}]
     if not fits(parts[0]):
+        # Move each spread to a second line. The cost to the target has several lines already.
         for title in measures.keys() - {f"to {target or 0:g}"}:
             measures[title] = [cell.replace(" ± ", "\n± ") for cell in measures[title]]
         labels = settings or {"name": names}
         if not (fits(settings | measures) or fits(settings, 0.5)):  # Each further table repeats the labels.
             labels = {"row": [str(number + 1) for number in range(len(groups))]}
+
+        # Add column after column, and begin another table whenever the present one is full.
         parts = [labels]
         for title, cells in (settings | measures).items():
             if not fits(parts[-1] | {title: cells}):
@@ -238,7 +243,9 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
     for number, group in enumerate(groups):
         for run in group.runs:
             row = {"run": run.path, "group": number, **group.settings}
-            row |= {name: "" if isnan(value := measure(run)) else value for name, measure in MEASURES.items()}
+            for name, measure in MEASURES.items():
+                value = measure(run)
+                row[name] = "" if isnan(value) else value
             row |= {name: "" if isnan(value) else value for name, value in metrics_of(run).items()}
             reached = None if target is None else first_reaching(run, target)
             if reached is not None:
@@ -277,6 +284,7 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
     if not shown:
         raise ConfigError("-o: no accuracy in these runs that could be drawn")
 
+    # A point of a curve is (round, accuracies, bytes, seconds), and the last one has the largest costs.
     size, bytes_name = byte_unit(max(group.curve[-1][2] for group in shown))
     unit, time_name = time_unit(max(group.curve[-1][3] for group in shown))
     with plotting():

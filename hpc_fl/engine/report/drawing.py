@@ -32,10 +32,12 @@ def topology(run: RunRecords) -> Figure | None:
         return None
     steps = graph.steps[:MOST_PANELS]
     columns = min(len(steps), 4)
-    rows = -(-len(steps) // columns)
+    rows = -(-len(steps) // columns)  # rounded up
+    # Sizes are in inches. The legend takes 1.3 of the width, and a step's title 0.3 of the height.
     side = min(_LARGEST_SIDE, (WIDTH - 1.3) / columns)
     several = len(steps) > 1
-    figure, axes = grid(rows, columns, height=(side + 0.3 * several) * rows, width=side * columns + 1.3)
+    title_height = 0.3 if several else 0.0
+    figure, axes = grid(rows, columns, height=(side + title_height) * rows, width=side * columns + 1.3)
 
     circle = _Circle.fitted(graph.size, side)
     places = [axis for row in axes for axis in row]
@@ -84,6 +86,7 @@ class _Circle:
     @classmethod
     def fitted(cls, size: int, side: float) -> Self:
         """Return the layout of ``size`` nodes that fits a square panel of ``side`` inches."""
+        # An inch has 72 points. The spacing is the chord between two neighbouring nodes.
         radius = 0.46 * 72 * side - _MARGIN
         return cls(size, radius, 2 * radius * math.sin(math.pi / max(size, 2)))
 
@@ -103,6 +106,7 @@ class _Circle:
         if self.size > MAX_LABELLED_NODES:
             return []
         step = math.ceil(_LABEL_SPACING / self.spacing)
+        # The last label is dropped if it would come too close to that of node 0.
         return [node for node in range(0, self.size, step) if node == 0 or self.size - node >= step]
 
 
@@ -158,7 +162,7 @@ def _draw_arrows(axis: Axes, edges: Sequence[Edge], widths: list[float], circle:
     """Draw each edge as an arrow, curved if the opposite edge exists too."""
     from matplotlib.patches import FancyArrowPatch
 
-    pairs = {edge[:2] for edge in edges}
+    pairs = {(edge.source, edge.target) for edge in edges}
     style: dict[str, Any] = {"arrowstyle": "-|>", "color": INK, "alpha": 0.55, "zorder": 2}
     style |= {"mutation_scale": min(max(0.35 * circle.spacing, 3.0), 9.0)}
     style |= {"shrinkA": circle.dot / 2, "shrinkB": circle.dot / 2}

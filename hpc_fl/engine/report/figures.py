@@ -40,6 +40,7 @@ def quality_against_cost(run: RunRecords) -> Figure | None:
         return None
     bytes_per, bytes_name = byte_unit(run.history.end.training)
     seconds_per, seconds_name = time_unit(run.history.end.elapsed)
+    # For each column's label: the field of ``Cost`` on its x axis, and the size of its unit.
     costs = {
         "round": ("round", 1.0),
         f"{training_label(simulated=run.totals.simulated)} [{bytes_name}]": ("training", bytes_per),
@@ -83,6 +84,7 @@ def _panels(run: RunRecords) -> list[str]:
 
 
 def _draw_panel(axis: Axes, run: RunRecords, label: str, x: str = "round", unit: float = 1.0) -> None:
+    """Draw the lines of the panel ``label`` against the cost ``x``, which is divided by ``unit``."""
     for key, style in _PANELS[label].items():
         costs, values = run.series(key, x)
         if values:
@@ -183,6 +185,7 @@ def time_by_phase(run: RunRecords) -> Figure | None:
     x = canvas.means(times.column("round"), ranges)
     marks: dict[str, Any] = {"linestyle": "", "marker": "_", "color": INK, "markeredgewidth": 1.5}
     axis.plot(x, [scale * value for value in whole], label="whole round", **marks)
+    # The first range starts at 0, so its end is the rows of a bar. Each row stands for ``step`` rounds.
     _stack(axis, x, stacks, 0.84 * ranges[0][1] * times.step)
     axis.set(xlabel="round", ylabel=f"time of a round [{unit}]")
     canvas.legend_beside(axis)
@@ -197,6 +200,7 @@ def bytes_by_rank(run: RunRecords) -> Figure | None:
         return None
     size, unit = byte_unit(max(by_rank))
     ranks = len(by_rank)
+    # The kinds with the most bytes come first. A list is padded if its kind was sent by fewer ranks.
     stacks = {
         kind: [value / size for value in by_kind[kind]] + [0.0] * (ranks - len(by_kind[kind]))
         for kind in sorted(by_kind, key=lambda kind: -sum(by_kind[kind]))
@@ -227,6 +231,7 @@ _KINDS: Final = {"forward": BLUE, "backward": VERMILION, "inputs": VERMILION, "w
 
 def draw_step(axis: Axes, step: Sequence[tuple[int, str, int, float, float]]) -> None:
     """Draw a pipeline timeline: one row per device, and one bar per task, labelled with its micro-batch."""
+    # A task is (device, kind, micro-batch, start, end), with times in seconds.
     for kind in dict.fromkeys(task[1] for task in step):
         tasks = [task for task in step if task[1] == kind]
         begins = [1e3 * start for _, _, _, start, _ in tasks]

@@ -157,6 +157,7 @@ class Events:
 
     def of(self, *kinds: str) -> list[dict[str, Any]]:
         """Return the last events of these classes, in their order."""
+        # An entry is (its number in the file, the event).
         numbered = sorted(entry for kind in kinds for entry in self._last[kind])
         return [event for _, event in numbered]
 

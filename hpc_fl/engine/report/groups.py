@@ -113,12 +113,14 @@ class RunGroup:
         def round_of(point: tuple[Cost, float]) -> float:
             return point[0].round
 
+        # Merge the runs' points by round. ``Series`` averages neighbouring rounds if there are very many, and
+        # keeps each run's accuracy under the run's number.
         series = Series()
         names = list(map(str, range(len(self.runs))))
         all_points = merge(*map(_accuracies, self.runs), key=round_of)
         for round_, points in groupby(all_points, round_of):
             costs, accuracies = zip(*points, strict=True)
-            if len(costs) == len(self.runs):
+            if len(costs) == len(self.runs):  # Every run has evaluated this round.
                 mean = Cost(*map(fmean, zip(*costs, strict=True)))._replace(round=round_)
                 series.add(mean._asdict() | dict(zip(names, accuracies, strict=True)))
 
@@ -204,6 +206,7 @@ def _name_sections(settings: Sequence[dict[str, str]]) -> None:
             inner = [
                 f"{key}: {value}" for key, value in run_settings.items() if key.startswith(f"{section}.")
             ]
+            # The value lists the section's options that are set, such as "{norm: 1.0}".
             if options := ", ".join(text[len(section) + 1 :] for text in inner if not text.endswith("null")):
                 run_settings.setdefault(section, f"{{{options}}}")
 
@@ -278,13 +281,14 @@ def _settings(run: RunRecords) -> dict[str, str]:
         flat[key] = description
 
     codec = str(run.started.get("facts", {}).get("codec"))
-    if "encodes nothing" in codec:  # else the table would say that compression costs no accuracy
+    if "encodes nothing" in codec:  # Otherwise the table would say that compression costs no accuracy.
         flat["exchange.codec"] = codec
     compressed_gossip = flat.get("exchange.topology", "null") != "null" and codec != "identity"
     if flat.get("evaluate.every") == "1" and not compressed_gossip:
         flat["evaluate.every"] = "null"  # Earlier releases stored this default, which means the same here.
+    # The built-in models, whose names have no colon, are float32 by default.
     if flat.get("training.dtype") == "float32" and ":" not in flat.get("model", ":"):
-        flat["training.dtype"] = "null"  # hpc_fl's own models are made so
+        flat["training.dtype"] = "null"
     return {key: value for key, value in flat.items() if key.partition(".")[0] not in _IGNORED_KEYS}
 
 

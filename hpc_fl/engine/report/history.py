@@ -66,6 +66,7 @@ class Series:
 
     def column(self, name: str) -> list[float]:
         """Return the values of one name."""
+        # The last stored row may be the sum of fewer than ``step`` rows.
         starts = range(0, self._count, self.step)
         return [
             sums[name] / min(self.step, self._count - at) for sums, at in zip(self._sums, starts, strict=True)

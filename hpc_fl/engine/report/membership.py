@@ -81,7 +81,7 @@ def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str
     """Yield each of a worker's states with its first and last round."""
     has_joined = False
     for present, group in groupby(stretches, lambda stretch: worker in stretch.members):
-        joined = list(group)
+        consecutive = list(group)
         has_joined = has_joined or present
         if present:
             state = "took part"
@@ -89,12 +89,13 @@ def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str
             state = "missing"
         else:
             state = "not yet joined"
-        yield state, joined[0].first, joined[-1].last
+        yield state, consecutive[0].first, consecutive[-1].last
 
 
 def timeline(run: RunRecords) -> Figure | None:
     """Plot the rounds in which each worker took part. Return None if the group has never changed."""
     stretches = _stretches(run)
+    # A round's bar spans its number ± 0.5, so a recovery is drawn at the start of its round.
     recoveries = [change.round - 0.5 for change in changes(run)]
     groups = [stretch.members for stretch in stretches]
     if not groups or (len(groups) == 1 and not recoveries):
@@ -103,6 +104,7 @@ def timeline(run: RunRecords) -> Figure | None:
     # If there are too many rows, the workers that were always present share one.
     workers = list(dict.fromkeys(worker for group in groups for worker in group))
     steady = set(groups[0]).intersection(*groups) if len(workers) > _MOST_ROWS else set()
+    # ``rows`` maps each row's label to the worker that it shows.
     rows = {f"{len(steady):,} other workers": next(iter(steady))} if steady else {}
     rows = {worker: worker for worker in workers if worker not in steady} | rows
     bars = [

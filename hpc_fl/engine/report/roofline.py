@@ -41,6 +41,7 @@ class RoundCost:
         communicate = phases.get("communicate", 0.0)
         # Records of earlier versions do not tell waiting from exchanging.
         exchange = sums["exchange_seconds"] or communicate
+        # A phase's time is that of the slowest rank. On average, the ranks spend a part of it waiting.
         wait = min(sums["wait_seconds"], phases.get("train", 0.0))
         parts = {
             "training": phases.get("train", 0.0) - wait,
@@ -166,6 +167,7 @@ def roofline(run: RunRecords) -> Figure | None:
     axis.set(
         xscale="log", yscale="log", xlabel=f"sent by a rank in a round [{unit}]", ylabel="rounds a second"
     )
+    # From below the slowest point up to three times the rate of a round without any exchange.
     axis.set_ylim(0.3 / (fixed + times[0]), 3 / limits.round * max(1.0, limits.round / max(fixed, 1e-9)))
     legend(axis)
     return figure

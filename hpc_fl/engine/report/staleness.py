@@ -21,7 +21,7 @@ def training_timeline(run: RunRecords) -> Figure | None:
 
     Return None if the run did not record training intervals.
     """
-    bars = list(islice(_bars(run), _MOST_BARS + 1))
+    bars = list(islice(_bars(run), _MOST_BARS + 1))  # One more shows whether any are left out.
     if not bars:
         return None
     complete = len(bars) <= _MOST_BARS
@@ -32,7 +32,7 @@ def training_timeline(run: RunRecords) -> Figure | None:
     size, unit = time_unit(max(end for _, _, end, _ in bars))
     kinds = {"from the newest version": (BLUE, False), "from an older one": (VERMILION, True)}
     for label, (colour, late) in kinds.items():
-        selected = [bar for bar in bars if (bar[3] > 0) == late]
+        selected = [bar for bar in bars if (bar[3] > 0) == late]  # A bar ends with its staleness.
         parties = [party for party, _, _, _ in selected]
         lengths = [(end - start) / size for _, start, end, _ in selected]
         begins = [start / size for _, start, _, _ in selected]
@@ -63,7 +63,7 @@ def advice(run: RunRecords) -> str:
 
     counts = _staleness_counts(run)
     history = run.history
-    most = np.searchsorted(counts.cumsum(), 0.95 * counts.sum())
+    most = np.searchsorted(counts.cumsum(), 0.95 * counts.sum())  # The 95th percentile.
     summary = (
         f"Updates were {np.average(range(len(counts)), weights=counts):.1f} versions old on average, 95% of "
         f"them at most {most}. Parties trained {100 * seconds / (len(parties) * last):.0f}% of the time."
@@ -89,7 +89,7 @@ def _bars(run: RunRecords) -> Iterator[tuple[int, float, float, int]]:
         if not (spans := record.get("spans")):
             continue
         end = max(span[1] for span in spans)
-        if end < last:
+        if end < last:  # The clock has gone back, so the run was resumed here.
             offset = previous["elapsed"]
         last = end
         for party, span, age in zip(record["cohort"], spans, record["ages"], strict=True):

@@ -81,8 +81,7 @@ def _mixer_of(
     section = context.config.exchange
     encoded = length > 1 and name != STATISTICS
     codec = make_codec(section.codec, context.model, config.seed) if encoded else Identity()
-    # Everything is clipped but single helper numbers, such as push-sum's mass. A model of one parameter is no
-    # such number.
+    # Single helper numbers, such as push-sum's mass, are not clipped. A model of one parameter is.
     clipped = encoded or name == STATISTICS or (length == context.model.shared == 1 and name != MASS)
     if section.gossip.radius is not None and clipped:
         return partial(ClippedMixer, codec=codec, radius=section.gossip.radius)

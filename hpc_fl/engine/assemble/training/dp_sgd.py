@@ -101,16 +101,18 @@ def with_calibrated_noise(
 
     spent = _spent(record, transport)
     planned = _planned_rounds(config, sizes, cohort)
-    unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)
+    unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)  # ``_calls`` replaces this multiplier.
     # Among parties with the same event and the same earlier costs, only the largest count matters.
     counts: dict[tuple[Event, frozenset[tuple[Event, int]]], int] = defaultdict(int)
     for party, event, count in unit.round_costs(work, sizes, range(len(sizes))):
+        # The calls of the group None concern every party.
         earlier = spent.get(None, Counter()) + spent.get(party, Counter())
         profile = event, frozenset(earlier.items())
         counts[profile] = max(counts[profile], count * int(planned[party]))
 
     multiplier = 0.0
-    # The cost grows roughly as rate^2 * count, so the first party usually decides.
+    # The cost grows roughly as rate^2 * count, so the first party usually decides. The others then need only
+    # a check. Each item ``i`` is ((event, earlier calls), count).
     for (event, before), count in sorted(counts.items(), key=lambda i: -((i[0][0].rate or 1) ** 2) * i[1]):
         calls = partial(_calls, dict(before), event, count)
         if not multiplier or epsilon_of(calls(multiplier), budget.delta) > budget.epsilon:

@@ -63,6 +63,8 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
     if config.mode is Mode.VERTICAL:  # The label owner has all predictions, and computes the scores alone.
         return UserMetrics(by_name, solo(), context.ledger)
 
+    # A metric whose state is no sum needs all predictions in one place. If they must stay on their ranks,
+    # every rank computes it on the whole shared test set instead.
     masked = masked_sum(context.transport, context.ledger, METRIC_STATES) if masks_scores(config) else None
     metrics = UserMetrics(by_name, context.transport, context.ledger, masked)
     privacy_key: str | None = None
@@ -88,7 +90,7 @@ def _load_metric(name: str, path: str) -> Metric:
     if is_stateful(imported):
         return imported
     try:
-        signature(imported).bind()
+        signature(imported).bind()  # This fails if the function requires arguments.
     except (TypeError, ValueError):
         return imported
     return imported()

@@ -127,7 +127,7 @@ def choose_executor(
             store,
             work,
             transport,
-            cohort=max(1, -(-expected // transport.size)),
+            cohort=max(1, -(-expected // transport.size)),  # The parties of one rank, rounded up.
             rounds=config.rounds,
             sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
             progress=config.telemetry.progress,
@@ -182,7 +182,7 @@ def make_executor(
     if context.function is not None:
         return FunctionExecutor(model, store, work, buffers, context.function)
     if training.solver is not None:
-        linear_layer(model.module, f"training.solver: {training.solver.name}")
+        linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.
     if training.solver is not None and _uses_cocoa(training):
         if work.loss is not LOSSES["mse"]:
             raise ConfigError("training.solver: cocoa solves ridge regression only. Use training.loss: mse.")
@@ -192,6 +192,8 @@ def make_executor(
         return Cocoa(model, store, context.sizes, training.solver.options()["l2"], measure, masked)
 
     executor = _gradient_executor(context, model, work, buffers)
+
+    # Watch for changes to frozen parameters, which would leak between parties that share the module.
     parties_share_module = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
     refuses = parties_share_module and not context.shares_frozen
     # Whether a write happens may depend on the samples, so a site gives no warning that others could read.

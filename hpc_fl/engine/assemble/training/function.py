@@ -82,11 +82,12 @@ def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
     """
     module = built.module.train()
     trial = built.trial
-    if not trial.outputs.dim():
+    if not trial.outputs.dim():  # A scalar. Empty outputs stand for a model that returns only its loss.
         trial = replace(
             trial, outputs=torch.zeros(0, dtype=torch.float32), call=replace(trial.call, own_loss=True)
         )
     if not before.statistics_from_trial:
+        # The layer of each running statistic, by the buffer's name.
         layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in running_statistics(module)}
         trial = replace(trial, changing=trial.changing | {name for name in layers if layers[name].training})
     return replace(built, trial=trial)

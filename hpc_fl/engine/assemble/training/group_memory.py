@@ -52,6 +52,7 @@ class GroupMemory:
     def party_bytes(self, step: int) -> int:
         """Return the peak bytes that each party of a group adds."""
         copy_bytes = 4 * self._elements
+        # One copy's worth of the step is the gradient.
         activations = max(0, step - copy_bytes)
         return round(step + _MORE_ACTIVATIONS * activations + copy_bytes * self.buffers.batched_copies())
 
@@ -72,6 +73,7 @@ class GroupMemory:
         """Return the planned size, or a smaller one with a warning if something else occupies the GPU."""
         planned = self.planned_size(step)
         device = self.buffers.device
+        # The plan stands as long as it takes at most twice its share of the memory that is really free.
         fitting = self._fitting(2 * _SHARE * free_bytes(device) / self._sharing_ranks, step)
         if fitting >= min(planned, self.buffers.config.parties):
             return planned

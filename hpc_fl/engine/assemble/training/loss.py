@@ -123,6 +123,7 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
     dim = 1 if loss.classes_first else -1
     if targets is None or not loss.classifies or not scores_classes(trial.outputs, targets, dim):
         return
+    # If the model returns a tuple, another of its tensors may be the logits that the user means.
     widths = [output.shape[dim] for output in trial.other_outputs if scores_classes(output, targets, dim)]
     widths += [2 for output in trial.other_outputs if one_output_each(output, targets)]  # a binary logit
     width = _width(trial.outputs, loss)
@@ -160,6 +161,7 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
             "loss, return it as {'loss': loss}."
         )
 
+    # Find the dimension that holds the classes, if any, and from it the usual loss for these outputs.
     classes_last = scores_classes(outputs, targets, -1)
     classes_first = scores_classes(outputs, targets, 1) and (trial.call.classes_first or not classes_last)
     has_class_scores = classes_first or classes_last
@@ -168,10 +170,12 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
         usual = name
     binary = outputs.shape == targets.shape and (dataset.classes or 2) <= 2
     loss = _named_loss(name, dataset, usual, predicts=has_class_scores or binary)
-    if loss is LOSSES["bce"] and not targets.is_floating_point() and len(odd := targets[targets // 2 != 0]):
-        raise DataError(
-            f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to 1 for bce. {_NO_LABELS}"
-        )
+    if loss is LOSSES["bce"] and not targets.is_floating_point():
+        odd = targets[targets // 2 != 0]  # The labels other than 0 and 1.
+        if len(odd):
+            raise DataError(
+                f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to 1 for bce. {_NO_LABELS}"
+            )
 
     if not isinstance(loss, CustomLoss):
         return CLASSES_FIRST if classes_first and loss is LOSSES["cross_entropy"] else loss
@@ -184,15 +188,16 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
 
 def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool = True) -> Loss:
     """Return the loss ``name``. ``predicts`` says whether the outputs' shape allows an accuracy."""
-    if ":" in name:
+    if ":" in name:  # The user's own function, as in "module:function".
         return CustomLoss(import_function(name, "training.loss"), classifies=usual != "mse" and predicts)
     if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
         what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
         other = "" if name in ONE_CLASS else f", or your own model with one output for each target for {name}"
         floats = float_label_advice(dataset.train)
+        float_advice = f".{floats}" if floats else ""
         raise ConfigError(
             f"training.loss: got {name!r}, but {dataset.name} {what}; expected {usual} or auto{other}"
-            + (floats and f".{floats}")
+            + float_advice
         )
     return LOSSES[usual if name == "auto" else name]
 
@@ -205,6 +210,8 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     """
     classes = dataset.classes
     given = f"the model gives outputs of shape {tuple(trial.outputs.shape[1:])}"
+
+    # A classifier needs an output for each class. A single output is enough only for a binary loss.
     single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
@@ -223,6 +230,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     if isinstance(loss, OwnLoss) or trial.targets is None:
         return
 
+    # Try the loss. A tensor's ``_version`` counts its changes in place.
     outputs, targets = trial.call.align(trial.outputs, trial.targets.clone())
     try:
         version = targets._version
@@ -253,6 +261,8 @@ def check_shift(call: ModelCall, store: PartyStore) -> None:
     """
     if not (call.shifted or call.preshifted) or (batch := store.example(_CHECKED_SAMPLES)) is None:
         return
+    # ``preshifted`` claims that the targets are the next tokens, so equal values are a contradiction. The
+    # test gives None if the batch does not show which holds.
     if labels_repeat_inputs(batch) is call.preshifted:
         observed = "repeat the inputs" if call.preshifted else "are the next tokens"
         raise DataError(
@@ -271,6 +281,7 @@ def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
         labels = [store.labels(party) for party in store.party_ids]
     else:
         labels = [store.y.cpu().numpy() if store.whole and store.y.dim() == 1 else None]
+    # None stands for labels that are not available, which is an error on all ranks.
     known = [party_labels for party_labels in labels if party_labels is not None]
     unknown = allgather_integers(declare(transport, LABELS_KNOWN), len(labels) > len(known)).any()
     if standard_loss(loss) is not LOSSES["cross_entropy"] or classes is None or unknown:
@@ -307,6 +318,7 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
     if not binary and (dataset.train.labels is not None or not classes or loss is LOSSES["mse"]):
         return  # the data set itself has looked at labels (n,); a regression takes any number
 
+    # The valid labels are 0 to ``top``, and ``ignored``. A binary loss ignores none, so 0 stands in.
     if binary or classes is None:
         top, ignored = 1, 0
     else:

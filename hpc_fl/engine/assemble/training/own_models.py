@@ -59,6 +59,7 @@ def choose_own_test(
     if parties.test is None:
         return None
 
+    # Every model on the whole test set may cost too much, so each takes one of several parts of it.
     samples = len(parties.test)
     budget = max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
     parts = min(ceil(config.parties * samples / budget), max(1, samples // _SMALLEST_PART))

@@ -68,17 +68,20 @@ def _sample(context: RunContext) -> ScoreSample | None:
     is_test_set = parties.judged.held_out and (parties.test is None or is_personalised(context))
     # Only its rank knows the number of a party's test samples, which the training samples then stand for.
     party_samples = np.zeros_like(sizes) if is_test_set else sizes
-    test_samples = 0
+    test_samples = 0  # Under gossip, each party's model is also scored on the test set.
     if config.mode is Mode.GOSSIP:
         test_samples = int(sizes.sum()) if parties.test is None else len(parties.test)
 
     size = config.evaluate.samples
     chosen = None
-    if not isinstance(size, int):
+    if not isinstance(size, int):  # The user has set no number, so it follows from a budget of passes.
         budget = _SHARE_OF_TRAINED * _trained_per_round(context) * (config.evaluate.every or 1)
         passes = int(party_samples.sum()) + config.parties * test_samples
         if passes <= budget or _is_cheap(context, passes):
             return None
+
+        # Divide the budget between the parties' own samples and the test set, and then among the parties. If
+        # each would get too few samples, score only a fixed draw of the parties.
         set_count = bool(party_samples.any()) + bool(test_samples)
         for_each_set = int(budget / set_count)
         least = _LEAST_AT_SITES if config.data.local else _LEAST_SAMPLES
@@ -121,6 +124,7 @@ def _is_cheap(context: RunContext, passes: int) -> bool:
 
 
 def _scored_by_format_6(context: RunContext) -> bool:
+    """Return whether format 6 scored the parties: if rounds read half of the data, or the data are small."""
     config = context.config
     parties = context.parties
     steps = context.work.steps

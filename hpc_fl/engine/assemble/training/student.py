@@ -57,6 +57,9 @@ class Student:
         """
         context = self.context
         model = self.model
+
+        # A secure sum must not be opened twice with different sites, because the difference would show one
+        # site's part. If the distillation has run before, its stored result is used.
         opened = make_opened_sums(context)
         purpose = self._purpose()
         parties = present_parties(context)
@@ -86,6 +89,7 @@ class Student:
         context = self.context
         parties = self.context.parties
         transport = declare(context.transport, STUDENT_GRADIENTS)
+        # The rank of each party.
         hosts = np.zeros(len(parties.sizes), np.int64)
         for rank, hosted in enumerate(parties.placement):
             hosts[list(hosted)] = rank

@@ -125,6 +125,7 @@ def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
         or (recipe.task == "regression" and loss is not LOSSES["mse"])
     ):
         return ()
+    # A binary target's second category is its positive class. A numeric one has none, which gives "".
     return tuple(
         Target(target.name, "".join(target.words[1:]), target.deviation) for target in recipe.targets
     )
@@ -174,7 +175,9 @@ def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSectio
 
 def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:
     """Raise ConfigError for an unusable group or option, and ModelError for options that torch rejects."""
-    specs = [*optimizer.of_groups(), *([] if optimizer.rest is None else [optimizer.rest])]
+    specs = [*optimizer.of_groups()]
+    if optimizer.rest is not None:
+        specs.append(optimizer.rest)
     if model.device.type == "cpu" and any(spec.options.get("capturable") for spec in specs):
         raise ConfigError("training.optimizer: capturable needs a GPU. Remove it, or set device=cuda.")
     names = [name for name, parameter in model.module.named_parameters() if parameter.requires_grad]
