@@ -73,6 +73,7 @@ def from_arrays(
     train = ArraySource(x, y, groups)
     test = ArraySource(x_test, y_test, groups_test)
 
+    # Floating-point targets mean regression, so the two sets must agree on that. Integer kinds may differ.
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
     if y.dtype.kind == "f":
@@ -81,6 +82,7 @@ def from_arrays(
                 f"{name}: classes={classes} but y is {y.dtype}: store labels as int64, or leave classes out"
             )
         return Dataset(name, train, test, None)
+    # Masks and multi-label targets: unlike tokens, they have no number of classes to infer.
     if y.ndim > 1 and (y.shape != x.shape or (x.dtype.kind == "f" and classes is None)):
         if classes is not None and y.shape[-1] not in x.shape[1:] and y.ndim == 2:
             raise DataError(
@@ -89,6 +91,7 @@ def from_arrays(
             )
         return Dataset(name, train, test, classes)
 
+    # Labels or tokens. The provenance records whether the number of classes was read from the data.
     provenance = AS_GIVEN
     if classes is None:
         in_test_set = _classes_in(x_test, y_test)

@@ -94,7 +94,7 @@ class Batch:
     def as_collated(self) -> Any:
         """Return the tuple, the dictionary or the object that a DataLoader would have yielded."""
         inputs, targets = self.inputs if isinstance(self.inputs, Labelled) else (self.inputs, self.targets)
-        if type(self.inputs) is tuple and self.target_key is not None:
+        if type(self.inputs) is tuple and self.target_key is not None:  # a lone object, with its targets
             return self.inputs[0]
         if targets is None:
             return inputs
@@ -137,6 +137,7 @@ class Batch:
         if parts <= 1:
             return [self]
         rows_per_part, remainder = divmod(self.rows, parts)
+        # The first ``remainder`` parts have one more row.
         starts = [part * rows_per_part + min(part, remainder) for part in range(parts + 1)]
         return [replace(self, size=self.rows).narrow(start, stop) for start, stop in pairwise(starts)]
 
@@ -191,9 +192,11 @@ def as_batch(
 
 
 def _of_tensors(collated: Any, size: int, target_key: str | None) -> Batch:
+    """Separate a collated tuple, list, dictionary or tensor into inputs and targets; see :func:`as_batch`."""
     inputs = _as_tensors(collated)
     targets = None
     if isinstance(inputs, tuple | list) and inputs:
+        # A sequence of one element has no targets. A lone tensor or dictionary needs no tuple around it.
         *arguments, targets = inputs if len(inputs) > 1 else (*inputs, None)
         alone = len(arguments) == 1 and isinstance(arguments[0], Tensor | dict)
         inputs = arguments[0] if alone else tuple(arguments)
@@ -220,6 +223,7 @@ def _of_tensors(collated: Any, size: int, target_key: str | None) -> Batch:
 
 
 def _of_object(collated: Any, size: int, target_key: str | None) -> Batch:
+    """Make a batch of a lone object, whose targets are the first fitting attribute, if it has one."""
     for name in filter(None, (*TARGET_KEYS, target_key)):
         if isinstance(targets := getattr(collated, name, None), Tensor) and not targets.is_complex():
             converted = _as_targets(targets, size)
@@ -247,6 +251,7 @@ def _is_structured(targets: Any, size: int) -> bool:
 
 
 def _per_sample_list(value: Any, size: int) -> Any:
+    """Turn a plain tuple with one entry per sample into a list. Return any other value as it is."""
     return list(value) if type(value) is tuple and len(value) == size else value
 
 
@@ -272,6 +277,7 @@ def _as_tensors(value: Any) -> Any:
     """Convert arrays to tensors, and mappings such as BatchEncoding to dictionaries."""
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
         require_unmasked(value, "an array of collate_fn")
+        # The array is copied only if it is not contiguous or not writable.
         return torch.from_numpy(np.require(value, requirements=["C", "W"]))
     if isinstance(value, Mapping):
         return {name: _as_tensors(item) for name, item in value.items()}
@@ -288,6 +294,7 @@ def _rebuilt(like: tuple[Any, ...] | list[Any], items: Iterator[Any]) -> Any:
 
 
 def _map(change: Callable[[Tensor], Tensor], value: Any, move: Callable[[Any], Any] = lambda one: one) -> Any:
+    """Rebuild a nested value with ``change`` applied to its tensors, and ``move`` to objects with ``to``."""
     if isinstance(value, torch.nn.utils.rnn.PackedSequence):  # Its batch sizes must stay on the host.
         data, sizes, *orders = value
         return type(value)(change(data), sizes, *_map(change, orders))

@@ -26,6 +26,7 @@ _OTHER_CODE_PAGES: Final = [
 ]
 """The Windows code pages to try if the text is not Western European."""
 _ACCENTS: Final = re.compile(r"[^\x00-\x7f°µ²³€]+")
+"""Matches runs of non-ASCII characters, other than the symbols that are common in units."""
 
 
 class Encoding(NamedTuple):
@@ -56,6 +57,7 @@ def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
     anywhere.
     """
     marked = next((name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "")
+    # Without a byte order mark, zero bytes mean UTF-16. They are the high bytes of ASCII characters.
     if not marked and b"\0" in start:
         marked = "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
 
@@ -63,7 +65,7 @@ def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
     decoder = getincrementaldecoder(encoding)()
     quotes = False
     with path.open("rb") as file:
-        block = b" "
+        block = b" "  # Starts the loop. The empty block at the end tells the decoder that nothing follows.
         while block:
             block = file.read(_BLOCK)
             quotes = quotes or b'"' in block
@@ -73,7 +75,7 @@ def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
                 if marked:
                     raise DataError(f"{path} is not valid {marked} text: write it again") from error
                 around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
-                return _guess_code_page(path, around), True
+                return _guess_code_page(path, around), True  # The unread rest may have quotes.
     return encoding, quotes
 
 

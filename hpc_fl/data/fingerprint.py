@@ -67,6 +67,9 @@ def content(source: Source, which: str) -> Fingerprint:
         f"checksum of the {which} labels": checksum(source.labels),
         f"checksum of the {which} groups": checksum(source.groups),
     }
+
+    # The rows are read under seed 0. If seed 1 gives the same values, they are not random. If only seed 0
+    # does, they are augmented reproducibly.
     rows = _some_rows(source)
     is_fixed = _repeats(source, rows, seed=1)
     for part, name in enumerate("xy"):
@@ -135,7 +138,8 @@ def _some_rows(source: Source, seed: int = 0) -> tuple[Array, ...]:
         return ()
     if not isinstance(source, BatchSource):
         return tuple(tensor.numpy().copy() for tensor in batch.tensors())
-    # Collated tensors need not have a row per sample, so the whole batch counts as one row.
+    # Collated tensors need not have a row per sample, so the whole batch counts as one row. The leading
+    # zero stands in for missing targets.
     parts = [np.zeros(1), *(tensor.detach().cpu().double().numpy().ravel() for tensor in batch.tensors())]
     targets = parts[0] if batch.targets is None else parts[-1]
     return np.concatenate(parts)[None], targets[None]

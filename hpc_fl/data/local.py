@@ -149,6 +149,7 @@ def with_parties_loaded(made: LocalData) -> LocalData:
         return made.named.open(made.named.names)
     if not made.waits or made.unprepared is None:
         return made
+    # ``unprepared`` gives the raw tables. The first result of their ``alone`` is the preprocessed data.
     prepared: LocalData = made.unprepared().alone()[0]
     return prepared
 
@@ -285,6 +286,7 @@ def label_offset_warnings(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...
     top = max((classes[-1] for classes in labels.values() if classes), default=0)
     from_0 = [name for name, classes in labels.items() if [*classes] == [*range(top)]]
     from_1 = [name for name, classes in labels.items() if [*classes] == [*range(1, top + 1)]]
+    # A party that has both 0 and the top label shows that these really are different classes.
     if top < 2 or not from_0 or not from_1 or any({0, top} <= {*classes} for classes in labels.values()):
         return ()
     return (label_offset_warning(top, few(from_0, 4), few(from_1, 4)),)

@@ -220,6 +220,7 @@ def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partit
         heapreplace(load_heap, (load + int(sizes[group]), party))
 
     # Renumber the parties by their lowest group.
+    # Sorting twice gives each party's position in that order.
     _, lowest_group, owner_index = np.unique(owner, return_index=True, return_inverse=True)
     party_of_group = np.argsort(np.argsort(lowest_group))[owner_index]
     party_of_row = party_of_group[group_of_row]
@@ -265,6 +266,7 @@ def apportion(weights: npt.NDArray[np.float64], total: int) -> Int64Array:
     exact = weights / weights.sum() * total
     shares: Int64Array = np.floor(exact).astype(np.int64)
     left = total - int(shares.sum())
+    # shares - exact is the negated remainder, so the largest remainders come first.
     shares[np.argsort(shares - exact, kind="stable")[:left]] += 1
     return shares
 
@@ -296,7 +298,8 @@ def _partition(rows: list[Int64Array]) -> Partition:
 
 def _split_evenly(order: Int64Array, parties: int) -> Rows:
     """Split ``order`` into parts whose sizes differ by at most one, with the larger parts first."""
-    return SlicedRows.of(order, len(order) // parties + (np.arange(parties) < len(order) % parties))
+    has_one_more = np.arange(parties) < len(order) % parties
+    return SlicedRows.of(order, len(order) // parties + has_one_more)
 
 
 def _top_up(rows: list[Int64Array], least: int) -> list[Int64Array]:

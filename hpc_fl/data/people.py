@@ -55,6 +55,7 @@ def count_distinct(tables: Iterable[tuple[int, Int64Array | None]]) -> int:
 def people_per_value(values: Array, people: Int64Array | None) -> tuple[Array, Int64Array]:
     """Return the sorted distinct ``values``, and the number of people who have each in any of their rows."""
     if people is not None and len(values):
+        # Keep one row for each pair (value, person), so that counting rows counts people.
         order = np.lexsort((people, values))
         values = values[order]
         people = people[order]
@@ -109,4 +110,5 @@ class RunPeople:
 
 
 def _or_one_per_row(people: Int64Array | None, party_id: int, rows: int) -> Int64Array:
+    """Return ``people``, or else a code for each row, from a range that no other party uses."""
     return party_id * _ROWS_PER_PARTY + np.arange(rows) if people is None else people

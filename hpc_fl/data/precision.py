@@ -84,7 +84,11 @@ def find_blurred(sources: Sequence[Source]) -> Blurred:
 
 
 def _unrounded_samples(sources: Sequence[Source]) -> Iterator[Batch]:
-    """Yield evenly spaced samples of each source with float64 arrays, and of the first that decodes such."""
+    """Yield evenly spaced samples, with their float64 values as they are.
+
+    Every source of float64 arrays gives a batch. Of the sources that decode their samples, which is slow,
+    only the first with float64 values does.
+    """
     has_decoded = False
     for source in sources:
         if isinstance(source, ConcatSource):
@@ -115,7 +119,8 @@ def _is_blurred(values: Tensor) -> bool:
     if not values.dim() or not values.numel() or len(values) < _FEWEST_SAMPLES:
         return False
 
-    # Values that are not finite are reported elsewhere.
+    # For each column, the range of its values and the largest rounding error, which counts at most as that
+    # range. Values that are not finite are reported elsewhere.
     extent = (values.amax(0) - values.amin(0)).nan_to_num(posinf=0.0)
     lost = (values.float() - values).abs().amax(0).minimum(extent)
     # A column that is constant except for noise, such as a field's boundary, loses nothing that matters.
@@ -124,10 +129,12 @@ def _is_blurred(values: Tensor) -> bool:
     if not is_blurred.any():
         return False
 
-    # Nor does the flat end of a profile, if columns of its magnitude vary by far more, as in kelvin.
+    # A column is also harmless if others of its magnitude vary by far more. An example is the nearly constant
+    # end of a temperature profile in kelvin.
     magnitude = values.abs().amax(0).nan_to_num(posinf=0.0).flatten()
     sorted_magnitude, order = magnitude.sort()
     # For each column, find the widest extent among all columns of at least half its magnitude.
+    # widest_from[i] is the maximum over the sorted columns from i on.
     widest_from = extent.flatten()[order].flip(0).cummax(0).values.flip(0)
     widest_of_kind = widest_from[torch.searchsorted(sorted_magnitude, magnitude / 2)]
     return bool((is_blurred.flatten() & (lost.flatten() > _TOLERATED_ERROR * widest_of_kind)).any())

@@ -203,6 +203,7 @@ class ArraySource:
     @property
     def mapped_bytes(self) -> int:
         """The size of all inputs as they are served, if they are a memory map, and otherwise 0."""
+        # Follow the views to the object that owns the memory.
         owner: Any = self._x
         while isinstance(owner, np.ndarray):
             owner = owner.base
@@ -248,7 +249,7 @@ class ConcatSource:
 
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, len(self))
-        owner = np.searchsorted(self._ends, indices, side="right")
+        owner = np.searchsorted(self._ends, indices, side="right")  # the part that has each row
         x, y = self.parts[0].rows(indices[:0])  # Only for the shapes and dtypes.
         x = np.empty((len(indices), *x.shape[1:]), x.dtype)
         y = np.empty((len(indices), *y.shape[1:]), y.dtype)

@@ -49,13 +49,14 @@ def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], ori
     cache = user_folder("XDG_CACHE_HOME", ".cache")
     source = origin[0] if origin else kind
     folder = (cache or Path("~/.cache")) / "hpc_fl" / kind
+    # One folder for each origin, with a file for each version of its data.
     path = folder / _digest([origin or key]) / _digest(key)
     try:
         if cache is None:
             raise FileNotFoundError("there is no home folder")
         if not _is_complete(path):
             _fill(path, write)
-        return _mapped(path)[:-_OFFSET_BYTES]
+        return _mapped(path)[:-_OFFSET_BYTES]  # without the length that marks the file as complete
     except MemoryError as error:
         raise DataError(f"there is too little memory to convert {source}. Give the job more.") from error
     except OSError as error:
@@ -87,7 +88,8 @@ def cached_rows(
         metadata: dict[str, Any] = {}
         for block in convert(metadata):
             file.write(np.ascontiguousarray(block).data)
-        # The metadata follow the rows, and end with the offset at which they start.
+        # The metadata follow the rows, and end with the offset at which they start. The empty
+        # block no_rows records the rows' dtype and shape.
         packed = BytesIO()
         np.savez(packed, no_rows=block[:0], **metadata)
         file.write(packed.getvalue() + file.tell().to_bytes(_OFFSET_BYTES))
@@ -148,6 +150,7 @@ def _remove_outdated(path: Path) -> None:
     for version in versions - {path.name}:
         files = [*path.parent.glob(f"{version}*")]
         with suppress(OSError):  # A lock is held by a writer, or by another host's reader.
+            # Trying each lock raises if the file is in use. This host's readers can do without the file.
             for file in set(files) - {path.with_name(f"{version}.{gethostname()}.reader")}:
                 with file.open("r+") as lock:
                     flock(lock, LOCK_EX | LOCK_NB)
@@ -156,6 +159,7 @@ def _remove_outdated(path: Path) -> None:
 
 
 def _publish(path: Path, write: Callable[[IO[bytes]], None]) -> None:
+    """Write the data and their length to a temporary file, and rename that to ``path``."""
     # A writer that was taken for dead may still be writing, so each has a file of its own.
     partial = path.with_suffix(f".{token_hex(8)}.partial")
     try:

@@ -14,13 +14,15 @@ def dialogue_text(record: Any) -> str | None:
     """Return all parts of a record, each beginning on a new line, or None if its form is unknown."""
     if not isinstance(record, dict):
         return chat_text(record)
+    # The parts are the first chat, or else the earlier turns, the question, its context and the answer.
     if chats := [chat for chat in _values(record, _CHATS) if isinstance(chat, list)]:
         parts = chats[:1]
     elif record.keys() & QUESTIONS and record.keys() & _ANSWERS:
         asked = [*_values(record, QUESTIONS)[:1], *_values(record, _CONTEXTS)]
         parts = [*_earlier_turns(record.get("history")), *asked, *_values(record, _ANSWERS)[:1]]
     else:
-        return "" if any(record.get(key) == [] for key in _CHATS) else None
+        has_empty_chat = any(record.get(key) == [] for key in _CHATS)
+        return "" if has_empty_chat else None
 
     text = ""
     for part in (*_values(record, ("system",)), *parts):
@@ -63,4 +65,5 @@ def _earlier_turns(history: Any) -> list[Any]:
 
 
 def _values(record: dict[str, Any], keys: tuple[str, ...]) -> list[Any]:
+    """Return the record's values under ``keys`` in that order, without missing and empty ones."""
     return [record[key] for key in keys if record.get(key) not in (None, "", [])]

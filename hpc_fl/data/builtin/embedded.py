@@ -26,6 +26,7 @@ def digits(*, holdout: int = 360) -> Dataset:
         DataError: If scikit-learn is not installed, or ``holdout`` leaves a part empty.
     """
     rows = _table("digits.csv.gz", "load_digits")
+    # The pixels range from 0 to 16.
     x = (rows[:, :-1] / 16.0).astype(np.float32).reshape(-1, 1, 8, 8)
     y = rows[:, -1].astype(np.int64)
     return _dataset("digits", x, y, *stratified_split(y, holdout))

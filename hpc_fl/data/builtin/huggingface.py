@@ -1,4 +1,8 @@
-"""Columns of a Hugging Face data set as inputs, labels and parties."""
+"""Columns of a Hugging Face data set as inputs, labels and parties.
+
+In next-character data each row is a window of a text, and consecutive windows overlap. A random split would
+then leak training text into the test set, so such data are tested on the end of each text instead.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -84,6 +88,7 @@ def _load(
     has_parties = "party" in columns
 
     def convert(metadata: dict[str, Any], *, colour: bool) -> Iterator[Array]:
+        """Fill ``metadata``, whose "trained" is the number of training rows, and return the input blocks."""
         order = _arrange(table, columns, len(splits["train"]), holdout or _HOLDOUT, random_rows, metadata)
         if metadata["trained"] == len(order):
             raise DataError(f"data.holdout: no party of {path} has a sample to spare. Add a split test.")
@@ -95,6 +100,7 @@ def _load(
     location = local.resolve() if local.exists() else str(path)
     origin = (location, subset, columns, holdout, random_rows)
     try:
+        # Images are stored with one channel, unless the conversion meets a colour image.
         x, stored = cached_rows("huggingface", key, partial(convert, colour=False), origin)
     except _HasColourError:
         x, stored = cached_rows("huggingface", key, partial(convert, colour=True), origin)
@@ -106,7 +112,7 @@ def _load(
             f"the integers in {columns['input']!r} are tokens; if they are features, cast them to floats"
         )
 
-    scale = scaled_pixels if x.dtype == np.uint8 else None
+    scale = scaled_pixels if x.dtype == np.uint8 else None  # Only images are stored as uint8.
     train, test = (
         ArraySource(
             x[part], stored["y"][part], stored["groups"][part] if has_parties else None, transform=scale
@@ -146,11 +152,12 @@ def _arrange(
 
     order = np.arange(len(table))
     notes = []
-    steps = []
-    gap = None
+    steps = []  # The data-dependent steps, which rule out a privacy guarantee.
+    gap = None  # For overlapping windows, the number of rows to drop between training and test rows.
     if trained == len(table):
         if random_rows:
             notes.append(_RANDOM_WINDOWS)
+        # The rows of the largest party show whether the samples are overlapping windows.
         elif spans := _spans(table, inputs, y, np.flatnonzero(groups == np.bincount(groups).argmax())):
             gap = _gap(spans)
             if gap is None and _is_text(table, inputs) and is_shuffled(spans):
@@ -163,6 +170,7 @@ def _arrange(
             where = ", from the end of each text"
         notes.append(f"{len(order) - trained} samples of the split train are held out for testing{where}")
         steps.append("the test samples are chosen by their positions (give the data set a test split)")
+    # A label that only the training rows have makes the number of classes depend on private data.
     if not declared and not np.isin(y, y[order[trained:]]).all():
         steps.append(f"{INFERRED_CLASSES} (make the column a ClassLabel)")
 
@@ -172,7 +180,10 @@ def _arrange(
 
 
 def _spans(table: Any, column: str, y: Array, rows: Int64Array) -> list[str]:
-    """Return the characters or tokens of the first ``rows``, each with its label. Other inputs give []."""
+    """Return a string for each of the first ``rows``: its tokens and then its label, as characters.
+
+    Strings make it easy to search for overlaps. The result is empty unless inputs and labels are tokens.
+    """
     with suppress(DataError, _HasColourError, ValueError, OverflowError):  # The conversion reports faults.
         first = next(_inputs(table, column, rows[:1], colour=False))
         if first.ndim == 2 and first.dtype.kind == y.dtype.kind == "i":
@@ -188,7 +199,10 @@ def _gap(spans: list[str]) -> int | None:
     # Rows that are mostly padding overlap by chance, but not by one stride.
     strides = Counter(shift(*pair) for pair in pairwise(spans))
     stride = next((step for step, pairs in strides.items() if 2 * pairs >= len(spans)), None)
-    return stride and (len(spans[0]) - 2) // stride
+    if stride is None:
+        return None
+    # A span is a window and its label. The k-th next window overlaps if k * stride <= window length - 1.
+    return (len(spans[0]) - 2) // stride
 
 
 def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
@@ -226,6 +240,7 @@ def _joined(splits: dict[str, Any], columns: dict[str, str]) -> Any:
                 raise DataError(f"data.{key}: got {column!r}, but the split {name} has the columns {known}")
             if split.features[column] != splits["train"].features[column]:
                 raise DataError(f"data.{key}: {column!r} has another type in {name} than in train. Cast it.")
+    # Two configuration keys may name the same column.
     parts = [split.with_format(None).select_columns(sorted({*columns.values()})) for split in splits.values()]
     return import_module("datasets").concatenate_datasets(parts)
 
@@ -250,6 +265,7 @@ def _parties(table: Any, column: str) -> tuple[Array, Int64Array]:
         np.unique(_column(table.shard(chunks, chunk, contiguous=True), column), return_inverse=True)
         for chunk in range(chunks)
     ]
+    # Each part is (a chunk's names, its rows' indices into them). Renumber the rows by all names.
     names = np.unique(np.concatenate([chunk_names for chunk_names, _ in parts]))
     groups = np.concatenate([np.searchsorted(names, chunk_names)[numbers] for chunk_names, numbers in parts])
     return names, groups
@@ -259,6 +275,7 @@ def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Arr
     """Like :func:`_held_out_last` with each group's last rows, and drop ``gap`` rows before them."""
     train = []
     test = []
+    # Each group's rows, in the order of the table.
     for rows in np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1]):
         kept, held = np.split(rows, [len(rows) - held_out_count(len(rows), share)])
         # A short text keeps half of its rows. Even without a gap, no training input holds a test answer.
@@ -269,6 +286,7 @@ def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Arr
 
 def _held_out_last(groups: Int64Array, share: float) -> tuple[Int64Array, int]:
     """Hold out ``share`` of each group. Return all rows, test rows last, and the number of training rows."""
+    # A source without features, in which each group becomes one party.
     rows = ArraySource(np.empty((len(groups), 0)), groups, groups)
     train, test = hold_out(rows, natural(rows, int(groups.max()) + 1, rng=np.random.default_rng(0)), share)
     return np.concatenate([*map(np.sort, (*train.rows, *test.rows))]), int(train.sizes.sum())
@@ -321,7 +339,7 @@ def _decoded(values: list[Any], *, colour: bool) -> Array:
         raise ValueError("a value is missing")
     if isinstance(values[0], str):
         return characters(values)
-    if hasattr(values[0], "getbands"):
+    if hasattr(values[0], "getbands"):  # a PIL image
         if any(image.getbands() in (("I",), ("F",)) for image in values):
             raise ValueError("an image has more than 8 bits")
         if not colour and any(image.mode not in ("1", "L", "LA") for image in values):
@@ -329,6 +347,7 @@ def _decoded(values: list[Any], *, colour: bool) -> Array:
         images = [image.convert("RGB" if colour else "L") for image in values]
         if len(forms := {f"{image.width}x{image.height}" for image in images}) > 1:
             raise ValueError(f"the images are {few(sorted(forms))}")
+        # (n, height, width, channels) -> (n, channels, height, width)
         return np.stack([np.atleast_3d(image) for image in images]).transpose(0, 3, 1, 2)
     block = np.array(values)
     if block.dtype.kind not in "bif":

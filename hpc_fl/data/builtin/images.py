@@ -86,6 +86,11 @@ def fashion_mnist(root: str | Path, *, verify: bool = True) -> Dataset:
 def _idx_dataset(
     name: str, root: Path, torchvision: str, source: str, checksums: Mapping[str, str] | None
 ) -> Dataset:
+    """Load four files in MNIST's format.
+
+    ``torchvision`` is the subfolder in which torchvision keeps them, and ``source`` says where to get them.
+    """
+
     def read(file: str, dimensions: int) -> Bytes:
         names = (file, f"{file}.gz")
         folders = (root, root / torchvision, root / "raw")

@@ -35,6 +35,7 @@ def text_of(content: str, file: str, field: str | None, *, numeric_answers: bool
     if all(isinstance(record, str) for record in records):
         return _BETWEEN_RECORDS.join(records)
     key = field or _only_text_field(records)
+    # The question is the only text because the answers are numbers. Take whole dialogues, to keep these.
     if numeric_answers and field is None and key in QUESTIONS and all(map(dialogue_text, records)):
         key = None
     text = _BETWEEN_RECORDS.join(_dialogues(records, file) if key is None else _texts(records, file, key))
@@ -94,7 +95,9 @@ def _dialogues(records: list[Any], file: str) -> Iterator[str]:
 
 
 def _texts(records: list[Any], file: str, field: str) -> Iterator[str]:
+    """Yield each record's string or chat under ``field``. A null is skipped, and anything else raises."""
     for number, record in enumerate(records, 1):
+        # Ellipsis stands for a missing key, which is not the same as null.
         value = record.get(field, ...) if isinstance(record, dict) else ...
         text = value if isinstance(value, str) else chat_text(value)
         if text is not None:

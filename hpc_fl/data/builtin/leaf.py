@@ -3,6 +3,9 @@
 Caldas et al., LEAF: a benchmark for federated settings, 2018. A file has the keys ``users``, ``num_samples``
 and ``user_data``, which holds each user's lists ``x`` and ``y``. The lists decide, because ``num_samples``
 also counts the test windows of Shakespeare that LEAF drops.
+
+In Shakespeare, a user is a role of a play, and a sample is a window of the role's text with the next
+character as its label. A *span* is a window followed by that label.
 """
 
 import json
@@ -27,6 +30,7 @@ from hpc_fl.errors import DataError, few
 ALPHABET: Final = f"\n !\"&'(),-.{digits}:;>?{ascii_uppercase}[]{ascii_lowercase}}}"
 """LEAF's 80 characters in the order of their numbers. The last one also stands for all others."""
 _TOKENS: Final = np.array([ALPHABET.find(chr(code)) % len(ALPHABET) for code in range(128)], np.int16)
+"""The token of each ASCII code. ``find`` gives -1 for other characters, which becomes the last token."""
 _IMAGE: Final = (1, 28, 28)
 _IMAGE_CLASSES: Final = 62
 _SEARCHED_WINDOWS: Final = 64
@@ -55,13 +59,16 @@ def leaf(root: str | Path, *, sequences: bool = False) -> Dataset:
 
 
 def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
+    """Do as :func:`leaf`. Without ``joins_shuffled``, shuffled windows are joined as in runs of format 8."""
     files = {split: _files(root / split) for split in ("train", "test")}
 
     def converted(split: str, trained: Mapping[str, Array]) -> tuple[Array, Mapping[str, Array]]:
+        """Return a split's cached inputs and metadata. For ``trained``, see :class:`_TextReader`."""
         key = file_versions([*files[split], *(files["train"] if trained else ())])
         convert = partial(_convert, files[split], _TextReader(sequences, joins_shuffled, trained))
         return cached_rows("leaf", key, convert, ((root / split).resolve(), sequences, joins_shuffled))
 
+    # The test windows of a shuffled role are looked up in its training inputs, to detect leakage.
     x, train = converted("train", {})
     by_user = dict(zip(train["users"], np.split(x, np.cumsum(train["sizes"])[:-1]), strict=True))
     x_test, test = converted("test", {user: by_user[user] for user in train["shuffled"]})
@@ -75,6 +82,7 @@ def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
         provenance = of_inferred_classes(classes, int(test["y"].max()) + 1, "test on every class")
 
     def source(rows: Array, split: Mapping[str, Array]) -> ArraySource:
+        """Wrap a split's inputs. Each sample's group is its user's index in ``names``."""
         return ArraySource(
             rows.reshape(-1, *_IMAGE) if name == "femnist" and rows[0].size == prod(_IMAGE) else rows,
             split["y"].astype(np.int32) if classes else split["y"],
@@ -124,6 +132,7 @@ def characters(texts: Sequence[str]) -> Array:
     if len(lengths) > 1 or 0 in lengths:
         raise ValueError(f"the texts have {min(lengths)} to {max(lengths)} characters, expected one length")
     codes = np.frombuffer("".join(texts).encode("utf-32-le"), "<u4")
+    # Codes beyond ASCII are clipped to 127, which is not in the alphabet either.
     return _TOKENS.take(codes, mode="clip").reshape(len(texts), -1)
 
 
@@ -159,6 +168,7 @@ class _TextReader:
     overlapping: list[str] = field(default_factory=list)
 
     def __call__(self, role: str, x: list[str], y: list[str]) -> tuple[Array, Array]:
+        """Convert a role's windows and labels to tokens, and record whether they are shuffled or overlap."""
         windows = characters(x)
         following = characters(y)
         if following.shape[1] != 1:
@@ -166,6 +176,7 @@ class _TextReader:
         spans = [window + label for window, label in zip(x, y, strict=True)]
         length = len(x[0])
 
+        # Test text has leaked if half a window of it occurs in the role's training inputs.
         train_text = self.trained[role].tobytes() if role in self.trained else b""
         second_halves = windows[:_SEARCHED_WINDOWS, length // 2 :]
         if overlaps := any(half.tobytes() in train_text for half in second_halves):
@@ -185,7 +196,7 @@ class _TextReader:
 def _sequences(passages: Sequence[str], length: int) -> tuple[Array, Array]:
     """Return inputs and targets (n, length) that predict each character after a passage's first one once."""
     spans = []
-    repeated = []
+    repeated = []  # (n, 1): how many of each sequence's first targets the one before it has had
     for passage in passages:
         for start in range(0, len(passage) - 1, length):
             # The last sequence starts earlier to be full, and ignores the targets of the one before it.
@@ -218,6 +229,7 @@ def _convert(files: Sequence[Path], text: _TextReader, metadata: dict[str, Any])
 
 def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
     """Yield the name, inputs and targets of each of a file's users that has samples."""
+    # The error messages below use these, to say at which user and with which samples the reading failed.
     where = ""
     x = []
     y = []
@@ -233,8 +245,12 @@ def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
             y = list(samples[user]["y"])
             if len(x) != len(y):
                 raise ValueError(f"{len(x)} inputs and {len(y)} labels")
-            if x:
-                yield user, *(text(user, x, y) if isinstance(x[0], str) else _vectors(x, y))
+            if not x:
+                continue
+            if isinstance(x[0], str):
+                yield user, *text(user, x, y)
+            else:
+                yield user, *_vectors(x, y)
     except MemoryError as error:
         raise DataError(
             f"there is too little memory to read {path}, which takes several times its size. Give the job "

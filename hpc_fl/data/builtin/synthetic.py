@@ -24,7 +24,9 @@ from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices, repeat
 from hpc_fl.errors import DataError
 
 _SEPARATION: Final = 3.0
+"""The approximate length of a class mean, so that two of them are 3 * sqrt(2) apart."""
 _BRANCHES: Final = np.array([0, 0, 0, 0, 1, 1, 2, 3], np.int64)
+"""Maps three random bits to one of the four successors, with the probabilities 1/2, 1/4, 1/8 and 1/8."""
 _CHUNK: Final = 1 << 15
 """The number of values generated at a time, small enough to stay in the CPU cache."""
 _DRAW_BYTES: Final = 24

@@ -68,6 +68,7 @@ class TextSource:
         later_windows = -(-np.maximum(sizes - 1 - length, 0) // stride)
         counts = np.where(sizes > 1, 1 + later_windows, 0)
         index_in_document = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+        # For each window: its document, where that ends in the corpus, and where the window starts.
         self.groups: Int64Array | None = np.repeat(documents, counts)
         self._tokens = corpus.tokens
         self._ends = np.cumsum(corpus.sizes)[self.groups]
@@ -85,6 +86,7 @@ class TextSource:
     @repeatable
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, len(self))
+        # (n, length + 1), for the inputs and the targets. Positions past the document repeat its last token.
         positions = self._starts[indices, None] + np.arange(self.shape[0] + 1)
         ends = self._ends[indices, None]
         tokens = self._tokens[np.minimum(positions, ends - 1)].astype(np.int64)
@@ -142,7 +144,7 @@ def text(
     share = _HOLDOUT if holdout is None else holdout
     if len(names) == 1 and not grows:
         corpus = _cut(corpus, share)
-        names = names * 2
+        names = names * 2  # Both parts of the document keep its name.
         held_out = np.array([False, True])
         by_length = True
     elif not test_documents:
@@ -233,10 +235,12 @@ def _held_out(
     """
     hashes = np.array([int.from_bytes(blake2b(name.encode(), digest_size=4).digest()) for name in names])
     if grows:
-        return hashes < share * 2**32
+        return hashes < share * 2**32  # The hashes are uniform in [0, 2**32).
     if sizes is None:
+        # Sorting twice gives each hash's position in ascending order.
         return np.argsort(np.argsort(hashes)) < max(1, held_out_count(len(names), share))
 
+    # In the order of the hashes, take each document that has a target and still fits into the share.
     held = np.zeros(len(names), bool)
     tokens_left = share * sizes.sum()
     for document in np.argsort(hashes):
@@ -288,6 +292,7 @@ def _encoded(documents: Documents, tokenizer: Tokenizer, origin: Origin) -> Corp
     mapped = cached_bytes(
         "text", content.hexdigest(), lambda file: _write(file, documents, tokenizer), origin
     )
+    # The file begins with one int64 for each document; see _write.
     sizes, tokens = np.split(np.asarray(mapped), [8 * len(documents)])
     return Corpus(tokens.view(_dtype(tokenizer)), sizes.view(np.int64), np.array(lengths))
 

@@ -108,6 +108,7 @@ def in_fork(read: Callable[[], _Result]) -> _Result:
         worker.start()
 
     try:
+        # Poll again after a death, because the worker may have sent its result just before it exited.
         while not receiver.poll(LIFE_CHECK_SECONDS):
             if not worker.is_alive() and not receiver.poll():
                 raise EOFError

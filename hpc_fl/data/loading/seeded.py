@@ -19,6 +19,7 @@ def seed_globals(seed: int) -> None:
     """Seed the three generators with independent streams. The generators of GPUs are left alone."""
     torch.default_generator.manual_seed(seed)
     set_bit_generator(_NUMPY_BITS)
+    # NumPy takes 32 bits. They are hashed, since torch has the same algorithm and would give the same stream.
     np.random.seed(key(seed) >> 32)  # noqa: NPY002
     random.seed(seed)
 

@@ -145,6 +145,7 @@ class WorkerPool:
         self._stop()
 
     def _next(self, reader: _Reader) -> tuple[Job, Batch | DataError] | None:
+        """Return the reader's next job with its result, or None at its end. A failure closes the pool."""
         with self._lock:
             if reader.ready:
                 return reader.ready.popleft()
@@ -160,7 +161,8 @@ class WorkerPool:
                 raise DataError(self._failure) from error
 
     def _switch_to(self, reader: _Reader) -> None:
-        self._feed.jobs = iter(())
+        """Collect the batches in flight for the current reader, and then feed the workers from ``reader``."""
+        self._feed.jobs = iter(())  # Receiving a batch would otherwise send another job.
         while self._current is not None and self._feed.in_flight:
             self._current.ready.append(self._receive())
         self._current = reader
@@ -169,6 +171,7 @@ class WorkerPool:
 
     def _receive(self) -> tuple[Job, Batch | DataError]:
         result = next(self._results)
+        # Results arrive in the order of the jobs, so this one belongs to the oldest (number, job).
         return self._feed.in_flight.popleft()[1], result
 
     def _explain(self, error: Exception) -> str:
@@ -199,7 +202,7 @@ def _unchanged(result: Any) -> Any:
 
 
 def _stop_workers(results: Any, rank_pid: int) -> None:
-    if os.getpid() != rank_pid:
+    if os.getpid() != rank_pid:  # A forked process has inherited this finaliser, but not the workers.
         return
     results._shutdown_workers()
     for worker in results._workers:  # torch leaves them running at exit, or if they are stuck in a sample.

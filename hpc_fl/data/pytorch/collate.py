@@ -73,12 +73,14 @@ def _with_tensors(sample: Any) -> Any:
 
 
 def _field(value: Any) -> Any:
+    """Convert one field of a sample: a list of numbers becomes a tensor, also inside lists and mappings."""
     for part in value if isinstance(value, tuple) else (value,):
         require_unmasked(part, "an array")
     if not isinstance(value, list):
         return _with_tensors(value) if isinstance(value, Mapping) else value
     if isinstance(first := _first_item(value), int | float):
         try:
+            # Python's floats are float64. as_batch decides later whether to round them.
             return torch.tensor(value, dtype=torch.float64 if isinstance(first, float) else None)
         except (TypeError, ValueError):  # such as [features, label]
             pass

@@ -138,6 +138,7 @@ def _arrow_column(dataset: Any, column: str | None) -> Array | None:
 
 
 def _of_samples(samples: Sequence[Any], keys: Sequence[str], *, last: bool) -> Array | None:
+    """Read one value from each sample: under the first of ``keys`` or, with ``last``, at a tuple's end."""
     first = samples[0] if samples else None
     place: str | int | None = None
     if isinstance(first, Mapping):
@@ -157,9 +158,10 @@ def _per_sample(values: Any, samples: int) -> Array | None:
     """Return ``values`` as an array of numbers or text, or None unless there is exactly one per sample."""
     if isinstance(values, Tensor):
         values = values.detach().cpu()
-        values = values.double() if values.is_floating_point() else values
+        values = values.double() if values.is_floating_point() else values  # NumPy has no bfloat16.
     if isinstance(values, str | Mapping) or not hasattr(values, "__len__") or getattr(values, "ndim", 1) != 1:
         return None
+    # The first value shows whether these are scalars, before all of them are converted.
     if len(values) != samples or not samples or np.ndim(next(iter(values))):
         return None
 

@@ -62,6 +62,7 @@ class Conversion:
         return self._by_party() if isinstance(self.train, Mapping) else self._single()
 
     def _single(self) -> Dataset | LocalData:
+        """Convert one training set, which the configured partition will divide."""
         if self.sizes is not None:
             raise DataError("from_torch: sizes is for {party: iterable data set}. Leave it out.")
 
@@ -108,6 +109,7 @@ class Conversion:
         return group_names, [numbers[0], test_numbers]
 
     def _by_party(self) -> LocalData:
+        """Convert ``{party: dataset}`` to parties that a rank opens only if it hosts them."""
         names = check_parties(self.train, "train")
         if self.groups is not None:
             raise DataError(
@@ -122,8 +124,11 @@ class Conversion:
                 raise DataError(f"from_torch: {argument} has the party {few(unknown)}, which train lacks")
 
         given_order = tuple(names)
-        names.sort(key=int if all(name.isdecimal() for name in names) else None)
+        are_numbers = all(name.isdecimal() for name in names)
+        names.sort(key=int if are_numbers else None)
         named = NamedParties(tuple(names), sizes=None, open=self._open)
+
+        # Without factories, every data set exists already. Opening all of them now gives their sizes.
         if not any(map(is_factory, self.train.values())):
             opened = self._open(names)
 
@@ -214,11 +219,12 @@ class Conversion:
         else:
             values = columns.resolve(dataset, labels, "labels", name)
         with about(name):
+            # A plain TensorDataset is served from its tensors, without collating.
             as_arrays = self.collate_fn is None and labels is None and not self.loading.on_demand
             if as_arrays and (pair := _tensor_pair(dataset)) is not None:
                 x, y = (part.detach().cpu().numpy() for part in pair)
                 return ArraySource(x, y, groups)
-            on_demand = self.loading.on_demand is not False
+            on_demand = self.loading.on_demand is not False  # None, the default, counts as True here.
             source = MapSource(
                 dataset, collate, values, groups, labels_given=labels is not None, renewed=on_demand
             )
@@ -247,6 +253,7 @@ class Conversion:
                 "or leave classes out for a regression."
             )
 
+        # The number is given, or the data sets declare the names of the classes that the model learns.
         if self.classes is not None or (names and integers and all(map(_learns_classes, train.values()))):
             classes = int(self.classes or len(names or ()))
             if beyond := [name for name, count in class_counts.items() if count > classes]:
@@ -254,6 +261,7 @@ class Conversion:
                 raise DataError(f"{beyond[0]} has the label {top_label}, but there are {classes} classes")
             return classes, AS_GIVEN
 
+        # Otherwise the largest label decides, provided that every training set has labels.
         if not class_counts or not train.keys() <= class_counts.keys():
             return None, AS_GIVEN
         classes = max(class_counts.values())
@@ -314,7 +322,11 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
 
 
 def _in_memory(source: BatchSource, *, collated: bool) -> ArraySource:
-    """Read every sample once, with seeds that are the same on every rank."""
+    """Read every sample once, with seeds that are the same on every rank.
+
+    The result is a :class:`_ReadTogether` if the user's function ``collated`` the samples, or if reading them
+    drew random numbers.
+    """
     parts: list[tuple[Array, Array]] = []
     together = collated
     exact = source.in_float64()  # The arrays round the samples when they serve them.

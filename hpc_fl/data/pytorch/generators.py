@@ -22,6 +22,7 @@ from hpc_fl.data.source import Int64Array
 
 _KINDS: Final = (np.random.RandomState, np.random.Generator, torch.Generator, random.Random)
 _GLOBAL: Final = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
+"""The global generators of torch, NumPy and :mod:`random`, which the loader seeds itself."""
 
 
 class _Attribute(NamedTuple):
@@ -69,11 +70,13 @@ def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
 
 @once_for_all_parties
 def _find(root: Any) -> list[_Attribute]:
+    """Return the attributes that hold a generator, in ``root`` and in the objects that it refers to."""
     # Generators in equal states share a stream: they keep an image's and its mask's transforms in step.
     streams = dict[bytes, int]()
     generators = list[_Attribute]()
     for owner in held_objects([root], with_long_lists=is_long_list(root)):
-        if is_long_list(owner) and not is_long_list(root):  # Each party may have a view of this list.
+        # A long list gets a search of its own, which is cached, because all parties may share the list.
+        if is_long_list(owner) and not is_long_list(root):
             generators += _find(owner)
         with suppress(Exception):  # A generator that is not found stays as in torch's DataLoader.
             values = attributes(owner)
@@ -97,6 +100,6 @@ def _seed(generator: Any, seed: int) -> None:
         generator.bit_generator.state = type(generator.bit_generator)(seed).state
     elif isinstance(generator, np.random.RandomState):
         if isinstance(bits := generator._bit_generator, np.random.MT19937):
-            generator.seed(divmod(seed, 1 << 32))
+            generator.seed(divmod(seed, 1 << 32))  # It takes a 64-bit seed only as two 32-bit words.
         else:
             generator.set_state(np.random.RandomState(type(bits)(seed)).get_state(legacy=False))

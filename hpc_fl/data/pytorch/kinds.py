@@ -63,10 +63,13 @@ def unwrapped_advice(value: Any) -> str:
         return 'Pass hpc_fl.from_torch(data["train"], data["test"]).'
     if is_a(value, "torch", "Dataset") or is_a(value, "datasets", "Dataset", "IterableDataset"):
         return "Pass hpc_fl.from_torch(train_set, test_set), where train_set may also be {party: dataset}."
-    return next(filter(None, map(unwrapped_advice, value[:2])), "") if isinstance(value, tuple | list) else ""
+    if isinstance(value, tuple | list):  # such as (train_set, test_set)
+        return next(filter(None, map(unwrapped_advice, value[:2])), "")
+    return ""
 
 
 def _advice(dataset: Any) -> str:
+    """Return the advice for the first mistake that ``dataset`` shows, or "" if it is a usable data set."""
     if isinstance(dataset, Mapping):
         return f"Pass one of its entries ({few(list(dataset))}), and the test samples as the argument test."
     map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")

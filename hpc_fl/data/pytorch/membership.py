@@ -23,13 +23,17 @@ class Part(NamedTuple):
 
     @property
     def has_values(self) -> bool:
-        """Whether the keys come from values or paths. An index may mean another sample on another rank."""
+        """Whether the data set keeps more than integers for a row, such as arrays or paths.
+
+        An integer may be an index, which can mean another sample on another rank.
+        """
         leaves = _leaves([column[0] for column in _columns(self.dataset)])
         return any(np.ndim(leaf) or np.asarray(leaf).dtype.kind not in "biu" for leaf in leaves)
 
     def keys(self, step: int = 1) -> list[int]:
         """Return a checksum for every ``step``-th of the rows."""
         columns = _columns(self.dataset)
+        # Integers such as labels do not tell samples apart, so the row's index in the data set is added.
         if self.is_selected and not self.has_values:
             columns = [range(len(self.dataset)), *columns]
         return [checksum([column[row] for column in columns]) for row in self.rows[::step].tolist()]
@@ -65,6 +69,7 @@ def _wrapped(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]
 def _columns(dataset: Any) -> list[Any]:
     """Return what a data set keeps for each of its rows."""
     held = attributes(dataset)
+    # Of a Hugging Face data set, only the indices of a selection or a shuffle are used.
     if is_a(dataset, "datasets", "Dataset"):
         return [] if held.get("_indices") is None else [held["_indices"].column(0).to_numpy()]
     candidates = dataset.tensors if isinstance(dataset, TensorDataset) else [dataset, *held.values()]
@@ -76,6 +81,7 @@ def _columns(dataset: Any) -> list[Any]:
 
 
 def _leaves(value: Any) -> Iterator[Any]:
+    """Yield the numbers, texts, paths, arrays and images in a nested value. Tensors become arrays."""
     if isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _leaves(item)

@@ -39,6 +39,7 @@ def once_for_all_parties(search: _Search) -> _Search:
 
     @wraps(search)
     def cached(dataset: Any, *args: Any, **kwargs: Any) -> Any:
+        # Outside sharing_findings, this is a new dictionary, so nothing is cached.
         findings = _FINDINGS.get({})
         key = (search, id(dataset), args, *kwargs.items())
         if key not in findings:  # Holding the data set keeps its id unique.
@@ -93,6 +94,7 @@ def attributes(value: object) -> dict[str, Any]:
 
 def held_objects(roots: Iterable[Any], *, with_long_lists: bool = True) -> Iterator[Any]:
     """Yield the ``roots`` and the objects that they refer to, such as transforms, once each."""
+    # A breadth-first search. ``seen`` holds the objects too, so that their ids are not reused.
     level = list(roots)
     seen: dict[int, Any] = {}
     for _ in range(_DEPTH):
@@ -121,6 +123,7 @@ def cached_items(dataset: Any) -> int:
     for held in held_objects([dataset]):
         if issubclass(type(held), list | dict) and held:
             items = held.values() if isinstance(held, dict) else held
+            # The newest entry shows whether the container holds decoded samples.
             if not _is_plain(next(reversed(items))):
                 count += sum(item is not None for item in items)
         caches = (value for value in (held, *vars(type(held)).values()) if type(value) is _LRU_CACHE)
@@ -134,6 +137,7 @@ def _is_plain(value: object) -> bool:
 
 
 def _referents(value: Any) -> Iterator[Any]:
+    """Yield what ``value`` refers to: its items, the variables that a function uses, or its attributes."""
     kind = type(value)
     if kind in (list, tuple, dict):
         items = value.values() if kind is dict else value
@@ -152,4 +156,4 @@ def _referents(value: Any) -> Iterator[Any]:
         yield from (value.func, value.args, value.keywords)
     else:
         yield from attributes(value).values()
-        yield vars(kind).get("__getitem__")
+        yield vars(kind).get("__getitem__")  # It may use a global transform or generator.

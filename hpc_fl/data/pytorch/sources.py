@@ -51,6 +51,7 @@ class _Probed(BatchSource):
         return exact if self._has_float64 else None
 
     def _learn(self, example: Batch, names: list[str] | None) -> None:
+        """Set the attributes that describe a batch from ``example``. ``names`` are the class names."""
         inputs = example.inputs
         targets = example.targets
         self.class_names = names
@@ -68,6 +69,7 @@ class _Probed(BatchSource):
             (inputs,) = inputs.values()
         self.shape = tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
         dtype = inputs.dtype if isinstance(inputs, Tensor) else torch.float32
+        # What ``rows`` returns for no indices: empty arrays that show the dtypes and the sample shapes.
         self._no_rows = (
             np.empty((0, *self.shape), _as_rows(torch.empty(0, dtype=dtype)).dtype),
             np.empty(0, np.int64) if targets is None else _without_rows(targets).numpy(),
@@ -147,6 +149,7 @@ class MapSource(_Probed):
         """Read a few samples. Raise DataError if none of the first, middle and last ones can be collated."""
         with seeded(0):
             readable, example = self._first_readable()
+        # The labels count as the targets if they agree in the samples that are read here.
         labels_are_targets = (
             self._values is not None
             and not transforms_targets(self._dataset)
@@ -156,6 +159,10 @@ class MapSource(_Probed):
         return _Findings(readable, example.map(_without_rows), labels_are_targets)
 
     def _adopt(self, findings: _Findings, *, opens_lazily: bool) -> None:
+        """Take over the results of :meth:`_examine`, which may have run in a forked process.
+
+        ``opens_lazily`` says that reading opens a file or a connection, which the workers must not inherit.
+        """
         self._readable, example, self.labels_are_targets = findings
         self._learn(example, class_names(self._dataset, self._collate.target_key))
         labels = self._values
@@ -191,6 +198,8 @@ class MapSource(_Probed):
 
     @cached_property
     def _has_cache(self) -> bool:
+        """Whether reading two new samples makes a container of the data set grow."""
+
         def grows() -> bool:
             before = cached_items(self._dataset)
             with suppress(DataError), seeded(0):  # The other probes read the ends and evenly spaced rows.
@@ -302,6 +311,7 @@ def probe(sources: Mapping[str, object], *, for_workers: bool) -> None:
                 yield source._examine()
 
     def examine_and_watch() -> tuple[list[_Findings], bool]:
+        """Examine the sources, and also return whether that has opened a file or set an attribute."""
         held = held_objects(source._dataset for source in unprobed.values())
         datasets = [value for value in held if hasattr(type(value), "__getitem__")]
         before = _handles(datasets)

@@ -27,6 +27,7 @@ def follow_groups(train: Source, partition: Partition, test: Source) -> Partitio
     if train.groups is None or test.groups is None:
         return None
     rows, parties = _flattened(partition)
+    # A group belongs to the party of its first training row.
     groups, first = np.unique(train.groups[rows], return_index=True)
     owned = np.flatnonzero(np.isin(test.groups, groups))
     if not len(owned):
@@ -54,6 +55,7 @@ def hold_out(
         The partitions of the training samples and of the test samples.
     """
     rows, parties = _flattened(partition)
+    # Each row draws a number in [0, 1), by which the rows of each party are then sorted.
     draws = content_draws(source.rows(rows)[0]) if grows else position_draws(rows)
     order = np.lexsort((draws, parties))
     rows = rows[order]
@@ -66,6 +68,7 @@ def hold_out(
     position = number - number[starts[parties]]  # among the party's distinct samples
     distinct = np.bincount(parties[is_new], minlength=partition.parties)
 
+    # The lowest draws are held out, but never a party's last sample.
     if grows:
         held = (draws < share) & (position < distinct[parties] - 1)
     else:

@@ -24,6 +24,7 @@ class Rows(Sequence[Int64Array], ABC):
     @overload
     def __getitem__(self, party: slice) -> Sequence[Int64Array]: ...
     def __getitem__(self, party: int | slice) -> Int64Array | Sequence[Int64Array]:
+        # Indexing a range resolves negative indices and slices, and raises IndexError.
         chosen = range(len(self))[party]
         if isinstance(chosen, int):
             return np.sort(self._unsorted(chosen)).astype(np.int64, copy=False)
@@ -69,6 +70,7 @@ class SampledRows(Rows):
         sizes = np.unique(self.sizes[ids])
         if len(sizes) != 1:
             return super().concatenated(parties)
+        # With equal sizes, all draws are one matrix (parties, size), whose rows are sorted.
         return np.sort(rng.below(self.samples, self.key, ids, int(sizes[0]))).ravel()
 
     def _unsorted(self, party: int) -> Int64Array:

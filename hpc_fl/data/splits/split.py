@@ -72,11 +72,12 @@ def split_rows(source: Source, share: float, rule: SplitRule, *, grows: bool) ->
                 "give test samples as data.test"
             )
     elif not grows:
+        # With equal labels, the stratified split depends on the rows' positions alone.
         labels = source.labels if rule == "stratified" else None
         return stratified_split(np.zeros_like(rows) if labels is None else labels, count)
     elif rule == "position":
         held = position_draws(rows) < share
-    else:
+    else:  # A growing table cannot be stratified, so each row's features and target decide.
         held = content_draws(*source.rows(rows)) < share
     return rows[~held], rows[held]
 
@@ -97,6 +98,8 @@ def split_people(
         independent: Each person's own code decides, so that adding or removing rows moves nobody. ``share``
             is then met only on average, and ``labels`` are not used.
     """
+    # For each row with a known person: its table, and its person's index in ``distinct``. ``first`` is each
+    # person's first row, and ``held`` has one flag for each person.
     codes = np.concatenate(people)
     tables = np.repeat(np.arange(len(people)), [len(table) for table in people])
     known = codes != UNKNOWN
@@ -104,7 +107,7 @@ def split_people(
     tables = tables[known]
 
     if independent:
-        held = distinct * 2.0**-63 < share
+        held = distinct * 2.0**-63 < share  # The codes are uniform in [0, 2**63).
     else:
         classes = np.zeros_like(person) if labels is None else np.concatenate(labels)[known]
         held = _held_out_people(tables[first], _rarest_classes(classes, person, len(distinct)), share)
@@ -133,6 +136,7 @@ def _held_out_people(tables: Int64Array, strata: Int64Array, share: float) -> ND
     """Hold out the first people of each stratum, up to ``share`` of each table's people."""
     held = np.zeros(len(tables), bool)
     order = np.lexsort((strata, tables))
+    # The people of one table at a time, sorted by stratum.
     for members in np.split(order, np.flatnonzero(np.diff(tables[order])) + 1):
         if count := held_out_count(len(members), share):
             _, starts, sizes = np.unique(strata[members], return_index=True, return_counts=True)
@@ -143,6 +147,7 @@ def _held_out_people(tables: Int64Array, strata: Int64Array, share: float) -> ND
 
 def position_draws(rows: Int64Array) -> NDArray[np.float64]:
     """Return a uniform number in [0, 1) for each row, which depends only on the row's index."""
+    # The top 53 of 64 random bits, which is all that a float64 holds.
     return (rng.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 

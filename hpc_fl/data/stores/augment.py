@@ -48,7 +48,7 @@ class Augmentation:
         import torch
 
         counts = self.sizes(store.counts)
-        if not store.whole:
+        if not store.whole:  # A lazy store augments each party when it is read.
             read = store.of
             return PartyStore(
                 store.x, store.y, store.party_ids, counts, store.names, read=lambda ids: self(read(ids))
@@ -59,6 +59,7 @@ class Augmentation:
         for party, count in zip(store.party_ids, counts.tolist(), strict=True):
             x, y = (part.cpu().numpy() for part in store[party])
             parts += [(x, y), self._generate(x, y, count - len(x), party)]
+        # The empty pair gives the shapes on a rank without parties.
         empty = [(store.x[:0].cpu().numpy(), store.y[:0].cpu().numpy())]
         joined = (np.concatenate(part) for part in zip(*empty, *parts, strict=True))
         rows, targets = (torch.from_numpy(part).to(store.x.device) for part in joined)
@@ -95,6 +96,7 @@ class Augmentation:
                 targets = targets + _per_row(weights, targets) * (y[others] - targets)
         if self.crop:
             height, width = generated.shape[-2:]
+            # (count, 2): the top left corner of each image's window in its padded copy.
             corners = self.crop - rng.integers(-self.crop, self.crop + 1, (count, 2))
             padded = np.pad(generated, ((0, 0), (0, 0), (self.crop, self.crop), (self.crop, self.crop)))
             pairs = zip(padded, corners.tolist(), strict=True)

@@ -141,10 +141,11 @@ class OnDemandStore(PartyStore):
         return not self.samples(party_id) or not is_lazy(self._locate(party_id)[0].source)
 
     def _jobs(self, requests: Iterable[Request]) -> Iterator[Job]:
+        """Turn requests for a party's own rows into the loader's jobs, whose rows index a source."""
         located = None
         for party, rows, seed in requests:
             if party != located:
-                self.extents([party])
+                self.extents([party])  # Raises if the party is not hosted here.
                 located = party
                 loaded, party_rows = self._locate(party)
                 owner = self._name(party)
@@ -152,6 +153,7 @@ class OnDemandStore(PartyStore):
             yield Job(loaded.number, source_rows, seed, party, owner)
 
     def _deliver(self, party: int, batch: Batch) -> Batch:
+        """Move a batch to the store's device, keeping its targets on the host too, and alter it."""
         if self._device.type != "cpu":
             batch = batch.to(self._device).with_host_targets(batch.host_targets)
         for alter in self._alterations:
@@ -206,7 +208,7 @@ def column_mask(columns: Sequence[Int64Array]) -> Alter:
         masked[:, party_columns] = flat[:, party_columns]
         return replace(batch, inputs=masked.view(batch.inputs.shape))
 
-    width = sum(map(len, columns))
+    width = sum(map(len, columns))  # Each feature belongs to exactly one party.
     return mask
 
 

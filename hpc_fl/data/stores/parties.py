@@ -217,6 +217,7 @@ class PartyStore:
 
         counts = zip(self.party_ids, self.counts.tolist(), strict=True)
         rows = [rows_of(party, count) for party, count in counts]
+        # Adding a party's start turns its own indices into indices of x and y.
         joined = np.concatenate([np.empty(0, np.int64), *map(np.add, rows, self.starts)])
         index = torch.from_numpy(joined).to(self.x.device)
         x = self.x.index_select(0, index)
@@ -324,6 +325,7 @@ class PartyStore:
             for rows in np.array_split(np.arange(count), -(-count // batch_size))
         ]
 
+        # The first ``remainder`` ranks take one more batch.
         rank, ranks = share
         per_rank, remainder = divmod(len(requests), ranks)
         start = rank * per_rank + min(rank, remainder)
@@ -357,6 +359,7 @@ def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]
     """Read the parties' rows in a partition by features, with zeros in other parties' columns."""
     assert partition.columns is not None
     hosted = [partition.rows[party] for party in party_ids]
+    # The parties share their rows, so each row is read only once.
     needed = np.unique(np.concatenate([np.empty(0, np.int64), *hosted]))
     x, y = source.rows(needed)
     if x.dtype.kind != "f":

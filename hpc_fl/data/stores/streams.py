@@ -61,7 +61,7 @@ class _Cursor:
         self._source = source
         self._seed = seed
         self._begin(pass_)
-        while self.taken < taken:
+        while self.taken < taken:  # Skip the samples that were taken before.
             if not self._fill():
                 raise DataError(
                     f"the stream ends after {self.taken} samples, but the run had taken {taken}. Resume with "
@@ -146,7 +146,7 @@ class StreamStore(OnDemandStore):
 
     def batches(self, requests: Iterable[Request]) -> Iterator[Batch]:
         for party, rows, seed in requests:
-            self.extents([party])
+            self.extents([party])  # Raises if the party is not hosted here.
             try:
                 samples = self._take(party, len(rows))
                 with seeded(seed):
@@ -169,9 +169,11 @@ class StreamStore(OnDemandStore):
         return None
 
     def _take(self, party: int, count: int) -> list[Any]:
+        """Return the party's next ``count`` samples, and advance its entry in ``positions``."""
         stored = self.positions.get(party)
         position = (0, 0) if stored is None else tuple(stored["position"].tolist())
         cursor = self._cursors.pop(party, None)  # A cursor that fails below is not kept.
+        # ``positions`` decides, because restoring a checkpoint changes it without moving the cursor.
         if cursor is None or (cursor.pass_, cursor.taken) != position:
             cursor = _Cursor(self._sources[party], key(self._seed, party), *position)
         samples = cursor.take(count)
