@@ -1,4 +1,7 @@
-"""Aligns the tables of a vertical run, whose sites hold different columns about the same people."""
+"""Aligns the tables of a vertical run, whose sites hold different columns about the same people.
+
+The site whose table has the target is the label owner. The sites' metadata mark it with ``judges``.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +116,7 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
         metadata = _site_metadata(table, local_rows)
 
     sites = allgather_json(transport, metadata)
+    # The ranks with a table become the parties, in the order of their names.
     ranks = sorted(
         (rank for rank, site in enumerate(sites) if site), key=lambda rank: (sites[rank]["name"], rank)
     )
@@ -148,7 +152,7 @@ def _site_metadata(table: VerticalTable, own: AlignedRows) -> dict[str, Any]:
         "unlabelled": len(own.x[ASKED]),
         "judges": table.target is not None,
         "classes": len(own.recipe.target.words) if own.recipe.task == "classification" else None,
-        "warns": has_warnings(own.notes) and table.name,
+        "warns": has_warnings(own.notes) and table.name,  # The site's name, or False without warnings.
     }
 
 

@@ -48,9 +48,10 @@ def site_parties(
         aligned = align_tables(made, transport, before)
         if not before.resumed:
             table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
-            require_declared_columns(
-                config, transport, *((table.rules, table.names) if table else (NO_RULES, ()))
-            )
+            if table:
+                require_declared_columns(config, transport, table.rules, table.names)
+            else:  # The check is collective, so a rank without a table takes part too.
+                require_declared_columns(config, transport, NO_RULES, ())
         return _vertical_parties(aligned, made.name, transport, stores.device)
     made, recipe = preprocess_tables(config, made, transport, before)
     local_data = replace(data.as_local(made), recipe=recipe)
@@ -82,6 +83,7 @@ def _vertical_parties(found: AlignedTables, name: str, transport: Transport, dev
     width = sum(map(len, found.columns))
     regression = found.classes is None
     target_dtype = np.float32 if regression else np.int64
+    # No rank has whole samples. One row of zeros gives the data set its shape and dtypes.
     sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, target_dtype))
     hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
 
@@ -89,7 +91,7 @@ def _vertical_parties(found: AlignedTables, name: str, transport: Transport, dev
     y = np.zeros(0, target_dtype)
     held_out: data.Source = sample
     if found.own is not None:
-        x, held_out_x, _ = found.own.x
+        x, held_out_x, _ = found.own.x  # The third part is the rows without a target.
         y, held_out_y = found.own.y
         if transport.rank != found.judge:  # Only the label owner knows the targets.
             y = np.full(len(x), IGNORED, target_dtype)

@@ -1,4 +1,7 @@
-"""Preprocesses tables by a recipe that is declared, stored with the run, or fitted by all sites together."""
+"""Preprocesses tables in a way that is declared, stored with the run, or fitted by all sites together.
+
+A ``recipe`` is such a preprocessing. ``made`` is a rank's data as its configuration or function loaded them.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +65,7 @@ def preprocess(
     else:
         need = _AS_READ
 
+    # All sites follow the highest need of any site. Tables of numbers are compared if all have one width.
     if config.data.local:
         width = _comparable_width(made) if new_run and not is_private(config) else 0
         answers = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
@@ -125,6 +129,7 @@ def _compare_numbers(config: Config, made: Loaded, transport: Transport, width: 
     _require_safe_sums(config, transport, [*made.parties])
     local_columns = next((party.columns for party in made.parties.values()), ())
     columns_by_rank = allgather_json(declare(transport, COLUMN_NAMES), local_columns)
+    # A rank without tables takes part in the sums under another rank's column names.
     columns = next(names for names in columns_by_rank if len(names) == width)
     tables = {name: party.train.rows(np.arange(len(party.train))) for name, party in made.parties.items()}
     target = config.data.options().get("target", "y")
@@ -136,9 +141,11 @@ def _compare_numbers(config: Config, made: Loaded, transport: Transport, width: 
 def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) -> Preprocessor:
     """Return the declared preprocessing, which every site with data must share (collective)."""
     declared = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
+    # None says that this rank has no data, and "" that it has data but no declaration, which is a conflict.
     if declared is None:
         sent = "" if _brings_data(made) else None
     else:
+        # Of the site's own rules, only the positive outcome is sent.
         sent = replace(declared, rules=ColumnRules(positive=declared.rules.positive)).dumps()
     texts = allgather_json(declare(transport, DECLARED_COLUMNS), sent)
 
@@ -175,7 +182,7 @@ def _preprocess_fitted(
             "data.prepare: other sites have tables that need preprocessing, but this site's data are not "
             "tables. Give all sites data of the same kind."
         )
-    else:
+    else:  # A rank without data takes part in the collectives with no tables.
         options = config.data.options()
         task = options.get("task", "classification")
         least = options.get("least", 1)

@@ -58,6 +58,8 @@ class AnySite:
         largest = 0
         digits = np.arange(1, 1 << _DIGIT_BITS)
         for shift in range(_COUNT_BITS - _DIGIT_BITS, -1, -_DIGIT_BITS):
+            # Each flag asks whether a number reaches one value of this digit, from 1 to 255. The count of
+            # flags that any rank sets is therefore the digit of the maximum.
             largest += int(self(number >= largest + (digits << shift)).sum()) << shift
         return largest
 
@@ -76,7 +78,8 @@ class SiteComparison:
 
     def conceal(self, metadata: Metadata) -> Metadata:
         """Return this site's metadata, under secure aggregation without its largest label (collective)."""
-        if not self._any_site.secure or self._mine.recipe is not None:  # which names the classes of all sites
+        # A preprocessing names the classes of all sites, so their number shows nothing of this site.
+        if not self._any_site.secure or self._mine.recipe is not None:
             return metadata
         return _with_pooled_classes(
             metadata, max(self._mine.classes or 0, self._before.classes), self._any_site
@@ -101,6 +104,7 @@ def label_offset_notes(mine: data.LocalData, classes: int, any_site: AnySite) ->
         [name for name, party_labels in labels.items() if party_labels == [*range(start, start + top)]]
         for start in (0, 1)
     )
+    # A party that has both 0 and the top label shows that these really are different classes.
     has_both_ends = any({0, top} <= {*party_labels} for party_labels in labels.values())
     if any_site([bool(from_0), bool(from_1), has_both_ends]).tolist() != [True, True, False]:
         return []
@@ -131,6 +135,7 @@ def compare_data(
     Raises:
         DataError: If two parties have the same training samples, or the ranks have different test sets.
     """
+    # A party without samples to compare, or with random ones, gets a random fingerprint that equals no other.
     sources = [party.held_out if private else party.train for party in mine.parties.values()]
     fingerprints = [
         ((digest(source) if source else None) or secrets.token_hex()).encode() for source in sources
@@ -141,6 +146,8 @@ def compare_data(
     if transport.size > 1 and all(site["compares"] for site in sites):
         from hpc_fl.privacy.equality import first_equal
 
+        # first[rank][i] locates the first of all fingerprints that equals the rank's i-th one. Equal entries
+        # thus mean equal data, and no fingerprint is disclosed.
         first = first_equal(declare(transport, BLINDED_FINGERPRINTS), fingerprints)
         # Each rank's last fingerprint is that of its test set.
         differing_rank = next((rank for rank, places in enumerate(first) if places[-1] != first[0][-1]), 0)
@@ -150,7 +157,7 @@ def compare_data(
                 f"of rank {differing_rank} differ from those of rank 0"
             )
         keys: dict[str, object] = {party["name"]: first[party["rank"]][party["place"]] for party in parties}
-    else:
+    else:  # Only this rank's own parties can be compared.
         keys = {
             party["name"]: fingerprints[party["place"]]
             for party in parties
@@ -184,6 +191,8 @@ def site_warning_notices(sites: Sequence[Metadata], rank: int) -> list[str]:
 
 def _with_pooled_classes(metadata: Metadata, classes: int, any_site: AnySite) -> Metadata:
     """Replace all that shows this site's largest label by what holds for all sites (collective)."""
+    # The step that says "the classes were inferred" is replaced by one that any site may have caused. A site
+    # without a provenance takes part in the collectives too.
     provenance = metadata["provenance"] and Provenance(**metadata["provenance"])
     steps = provenance.across_parties if provenance else ()
     others = tuple(step for step in steps if not step.startswith(INFERRED_CLASSES))

@@ -89,7 +89,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
 
     preprocessor = Preprocessor.loads(run.recipe.read_text())
     config = run.kept_config()
-    legacy = run.facts().get("format", 3) < _READS_AS_TODAY
+    legacy = run.facts().get("format", 3) < _READS_AS_TODAY  # A run without this key is that old.
     options = replace(preprocessor.rules.options(id_, legacy=legacy), exclude=())
     raw, ids = _read(
         table, preprocessor, config.data.options().get("decimal"), replace(options, header="optional")
@@ -117,12 +117,14 @@ def _read(
     names = [*known]
 
     def read(options: ReadOptions) -> tuple[RawTable, tuple[str, ...]]:
+        # The reader needs a target, which a new table may lack, so the last feature stands in.
         raw = open_table(path, names[-1], names, decimal, known, blank_rows=True, options=options)
         return raw, () if raw.ids is None else _written_ids(path, raw.ids, decimal, options)
 
     try:
         return read(options)
     except DataError:
+        # Try again without the targets among the declared names. If that fails too, raise the first error.
         targets = {column_key(target.name) for target in recipe.targets}
         if columns := [name for name in options.columns if column_key(name) not in targets]:
             with suppress(DataError):
@@ -152,6 +154,7 @@ def _warnings(path: Path, raw: RawTable, recipe: Preprocessor) -> list[str]:
 
 
 def _load_model(run: RunDir, config: Config, recipe: Preprocessor, round_: str | None) -> nn.Module:
+    """Build the run's model for two dummy samples of the preprocessed shape, and load its checkpoint."""
     y = np.zeros((2, len(recipe.targets)), np.int64 if recipe.task == "classification" else np.float32)
     sample = ArraySource(np.zeros((2, len(recipe.columns)), np.float32), y if recipe.more else y[:, 0])
     dataset = data.Dataset("table", sample, sample, recipe.classes)
@@ -171,7 +174,7 @@ def to_predictions(outputs: Tensor, recipe: Preprocessor) -> Predictions:
         std = torch.tensor([target.deviation for target in targets], dtype=torch.float64)
         values = outputs.reshape(len(outputs), -1) * std + mean
         return Predictions(tuple(target.name for target in targets), values.numpy())
-    if recipe.more:
+    if recipe.more:  # Several binary targets, with one logit each.
         return Predictions(
             tuple(f"p({target.name}: {target.words[1]})" for target in targets), outputs.sigmoid().numpy()
         )
@@ -200,7 +203,10 @@ def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> N
         name = row if _PLAIN_ID.fullmatch(row) else escape_formula(row)
         return [name, *likeliest, *("" if is_empty else f"{value:.6g}" for value in values)]
 
-    header = [id_ or "row", *(["prediction"] if classes else []), *scores.names]
+    header = [id_ or "row"]
+    if classes:
+        header.append("prediction")
+    header += scores.names
     ids = scores.ids or map(str, range(1, len(scores.values) + 1))
     write_csv(output, header, (line(*pair) for pair in zip(ids, scores.values, strict=True)))
 

@@ -46,6 +46,7 @@ def write_coefficients(run: RunDir, state: Mapping[str, Tensor], output: Path) -
     for feature in preprocessor.features:
         scaling += [(feature.mean, feature.deviation), *[(0.0, 1.0)] * (len(feature.columns) - 1)]
     means, divisors = np.array(scaling).T
+    # b + w (x - mean) / divisor = (b - w mean / divisor) + (w / divisor) x
     per_unit = weights / divisors
     per_unit[:, 0] -= per_unit @ means
 
@@ -65,6 +66,7 @@ def _by_outcome(recipe: Preprocessor, weights: Floats) -> tuple[list[str], Float
         weights = weights * [[target.deviation] for target in targets]
         weights[:, 0] += [target.mean for target in targets]
         return [target.name for target in targets], weights
-    if recipe.more:
+    if recipe.more:  # Several binary targets, whose outputs are log odds already.
         return [f"{target.name}: {target.words[1]}" for target in targets], weights
+    # Under a softmax, the log odds against the first class are the difference of two outputs.
     return [f"{recipe.target.name}: {word}" for word in recipe.target.words[1:]], weights[1:] - weights[0]

@@ -1,4 +1,8 @@
-"""A site's part in the agreement on a run: it reviews rank 0's proposal, and then keeps its policy."""
+"""A site's part in the agreement on a run: it reviews rank 0's proposal, and then keeps its policy.
+
+The lead is rank 0 of a run to which the sites connect. An elastic run continues after a failure with a new
+group of ranks, its next generation, in which another site may be rank 0.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +73,7 @@ class Agreement(base.Agreement):
             ConfigError: On every rank, if a site has a forbidden file or too few people, or too few sites
                 have data. Nothing that is derived from the data has been sent.
         """
+        # Without a policy that limits the data, the collectives below are not needed.
         if not self.min_sites and not any("data" in limits for limits in self.limits):
             return read()
         # A pattern may match more files than when the run was reviewed.
@@ -140,17 +145,20 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
         gate.refuse_undeclared = True
 
     # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
-    withholds = (worker := worker_of(transport)) is not None and worker.generation > 1
+    worker = worker_of(transport)
+    withholds = worker is not None and worker.generation > 1
     if proposal is None:
         if transport.rank == 0:
             application = replace(application, config=_with_policy(application.config, rules.policy))
         folder, proposal = _share(application, withholds=withholds)
     reviewed = review(proposal.offered, proposal.requested, application.config, rules, application.given)
 
+    # Choose this rank's own run folder, and the one that counts as rank 0's.
     own_path = application.own_folder(proposal, reviewed.config)
+    # A withheld proposal has only a folder's name, and ``folder`` is set on rank 0 alone.
     first_folder = (folder or RunDir(own_path)) if withholds else RunDir(Path(proposal.path))
     site = rules.settings.name if rules.settings else application.name
-    # The lead's path is used only if this site has shared that folder before.
+    # The lead's path is used only if this site has shared that folder before, as both audit logs show.
     if rules.settings is not None and not (
         first_folder.sent(0).exists() and first_folder.sent(transport.rank).exists()
     ):
@@ -158,6 +166,7 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
     if resume and reviewed.config.data.local and _holds_every_sites_state(first_folder):
         own_path = first_folder.path
 
+    # Collect the reasons to refuse. The run's functions are imported only if there is no other reason.
     conflicts = [*reviewed.conflicts, *_exhausted(policy, reviewed.config)]
     if (
         rules.settings is not None
@@ -196,6 +205,8 @@ def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None,
     proposal = share_proposal(application.transport, message, limited=config.data.local)
     if not withholds:
         return folder, proposal
+
+    # Each rank fills in the withheld keys with its own values.
     tree = config.model_dump(mode="json")
     return folder, Proposal(
         proposal.path,

@@ -34,8 +34,9 @@ class SiteBudget:
         # The receivers see the message of a site with local noise, and know whether it was in the cohort. So
         # sampling amplifies nothing, and the bound must cover the replacement of the update.
         self._update_event = None if noise is None else Event("party", noise.multiplier / 2)
+        # Both count calls by (group, event), where the group None stands for all of the site's data.
         self._used: Calls = Counter()
-        self._charged: Calls = Counter()
+        self._charged: Calls = Counter()  # What the ledger has, which includes the reservation.
         record.guard = self
 
     @property
@@ -73,6 +74,7 @@ class SiteBudget:
         if event.unit == "sample":  # Calls on whole updates are recorded once for all ranks.
             key = group, event
             total = self._used[key] + count
+            # Beyond the reservation, the ledger must agree first. The union of Counters is their maximum.
             if total > self._charged[key] and not self._charge(self._charged | Counter({key: total})):
                 raise PrivacyError(
                     "a further noisy release would exceed the max_epsilon of this site's policy, so it was "
@@ -83,6 +85,7 @@ class SiteBudget:
             self._next.admit(event, group, count)
 
     def _charge(self, calls: Calls, *, force: bool = False) -> bool:
+        """Make ``calls`` this session's total in the ledger, and return whether the budget allowed it."""
         if charged := self._ledger.charge(calls, force=force):
             self._charged = calls
         return charged

@@ -1,4 +1,8 @@
-"""The models, losses, metrics and other components of libraries that another rank may name at a site."""
+"""The models, losses, metrics and other components of libraries that another rank may name at a site.
+
+An extension is an installed package that builds on torch and that hpc_fl does not require. It may supply only
+models, losses and metrics, which are the sections whose libraries include ``_MODULES``.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,8 @@ def _derives_from(*bases: str) -> Callable[[Any], bool]:
 
 
 def _has_argument(position: int, name: str) -> Callable[[Any], bool]:
+    """Return a test for functions whose parameter at ``position`` is called ``name``."""
+
     def accepts(found: Any) -> bool:
         with suppress(ValueError, IndexError):
             return inspect.isfunction(found) and list(inspect.signature(found).parameters)[position] == name

@@ -67,12 +67,14 @@ def _partial_cohort(config: Config, *, deadlines: bool) -> str | None:
 
 
 def _too_few_sites(fewest: int, config: Config) -> Iterator[Conflict]:
+    """Yield a conflict for each setting under which a round may have fewer than ``fewest`` sites."""
     if fewest == 1:
         return
     if config.exchange.secure is None:  # Only secure aggregation can withhold a round that has too few.
         if key := _partial_cohort(config, deadlines=False):
             yield Conflict(key, f"a round could have fewer sites than the policy's min_sites of {fewest}")
         return
+    # Only some kinds of cohort have a size, or a list of each round's parties.
     sizes = {"cohort.size": getattr(config.cohort, "size", None), "cohort.first": config.cohort.first}
     sizes["cohort.rounds"] = min(map(len, getattr(config.cohort, "rounds", ())), default=None)
     for key, size in sizes.items():

@@ -54,6 +54,7 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
     """Return the functions that the leaves of a configuration name, including those in arguments."""
     references = []
     for key, value in values.items():
+        # ``args`` is empty unless the key is an argument of a function, as in model.args.width.
         section, args, _ = key.partition(".args.")
         names = []
         if key == "exchange.transforms":
@@ -63,6 +64,7 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
         elif (key in _FUNCTION_KEYS and value) or (key.endswith(".name") and not args):
             section = key.removesuffix(".name")
             names = [value]
+        # A name without a colon is that of a built-in choice.
         references += [Reference(section, name) for name in names if ":" in name]
         references += [
             Reference(section, text, in_arguments=True)
@@ -73,6 +75,7 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
 
 
 def _names_code(text: str) -> bool:
+    """Return whether an argument's text has the form ``module:name``, and that package exists here."""
     module, _, attributes = text.partition(":")
     if not FUNCTION_NAME.fullmatch(f"{module}:{attributes.partition('.')[0]}"):
         return False
@@ -116,6 +119,7 @@ def refused_objects(references: Iterable[Reference]) -> Iterator[Conflict]:
         except ConfigError as error:
             yield Conflict(reference.section, str(error).removeprefix(f"{reference.section}: "))
             continue
+        # What counts is where the object was defined, and not the module through which it was named.
         module = getattr(definition, "__module__", None)
         origin = origin_of(module) if module else "library"
         if origin == "own":

@@ -75,11 +75,12 @@ class BudgetLedger:
         return self.charge(calls, force=force)
 
     def _epsilon(self, sessions: dict[str, Any]) -> float:
+        """Return the epsilon of the calls of all sessions together."""
         total: Counter[Event] = Counter()
         for session in sessions.values():
             worst: Counter[Event] = Counter()
             for (group, event), count in decode_calls(session["calls"]).items():
-                if isinstance(group, int):
+                if isinstance(group, int):  # A party's id. The parties' samples are disjoint.
                     worst[event] = max(worst[event], count)
                 else:
                     total[event] += count

@@ -62,7 +62,7 @@ class SiteLimits(Callback):
                 self._context.world, self._site, [Conflict("max_epsilon", reason)] if reason else []
             )
         except BaseException:
-            self.after_run()
+            self.after_run()  # Releases the reservation.
             raise
 
     def before_round(self, round_: int) -> None:
@@ -83,6 +83,7 @@ class SiteLimits(Callback):
         if self._budget is not None and any(self._hosts.get(party) == world.rank for party in cohort):
             self._budget.count_update()
         self._in_round = False
+        # Reserve the next round. All ranks stop if any site cannot afford it.
         if self._any_budget and round_ + 1 < self._context.config.rounds:
             exhausted = self._budget is not None and not self._budget.reserve_round()
             flags = allgather_integers(declare(world, BUDGET_STATUS), exhausted)

@@ -42,6 +42,7 @@ def _locations(module: str) -> list[Path] | None:
     """Return a module's file or folders, [] if it is built in, or None if it is not found."""
     if module == "__main__" and getattr(sys.modules[module], "__spec__", None) is None:
         return [Path.cwd() / module]  # the user's script or notebook
+    # Find each package of the dotted name in the folders of its parent.
     spec = None
     parts = module.split(".")
     for end in range(1, len(parts) + 1):
@@ -67,11 +68,14 @@ def _find_spec(name: str, folders: list[str] | None) -> ModuleSpec | None:
 
 
 def _origin_at(path: Path, top: str) -> Origin:
+    """Classify the module at ``path``, whose top-level package is called ``top``."""
+    # The root is the folder from which the top-level package or module is imported.
     roots = (folder.parent for folder in (path, *path.parents) if folder.name.partition(".")[0] == top)
     root = next(roots, path)
     if {"site-packages", "dist-packages"} & set(path.parts) or any(root.glob("*.dist-info")):
         return _installed_origin(path, top)
     if top in sys.stdlib_module_names:
+        # A file in the working directory may have the name of a module of the standard library.
         return "own" if root == Path.cwd().resolve() != _STANDARD_LIBRARY else "library"
     return "library" if path.is_relative_to(_STANDARD_LIBRARY) else "own"
 
@@ -102,6 +106,7 @@ def _distributions_by_module(_path: tuple[tuple[str, int], ...]) -> Mapping[str,
 
 
 def _is_own_distribution(distribution: metadata.Distribution) -> bool:
+    """Return whether a distribution requires hpc_fl, or was installed from a folder or a repository."""
     if _PACKAGE in _required_by(distribution):
         return True
     source = json.loads(distribution.read_text("direct_url.json") or "{}")

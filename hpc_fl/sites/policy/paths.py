@@ -70,7 +70,9 @@ def files_to_open(values: Mapping[str, Any]) -> dict[str, list[str]]:
 def _expand(text: str, *, folders: bool) -> list[str]:
     """Return what a location can stand for: the file with that very name, and the matches of a pattern."""
     text = os.path.expanduser(text)  # noqa: PTH111 - an unknown user must not raise
-    matches = {*glob.glob(text, recursive=True), *([text] if os.path.lexists(text) else [])}  # noqa: PTH207 - absolute, too
+    matches = set(glob.glob(text, recursive=True))  # noqa: PTH207 - absolute, too
+    if os.path.lexists(text):
+        matches.add(text)
     return sorted(path for path in matches if folders or not Path(path).is_dir())
 
 
@@ -87,6 +89,7 @@ def forbidden_files(values: Mapping[str, Any], patterns: Sequence[str] | None) -
 def _allowed_by(pattern: str) -> Iterator[str]:
     """Yield the real paths that match. Links are followed only in the folders before the first wildcard."""
     parts = Path(pattern).absolute().parts
+    # "[[]" is an escaped bracket, which is no wildcard.
     n_fixed_parts = len(list(takewhile(lambda part: not _WILDCARD.search(part.replace("[[]", "")), parts)))
     for start in glob.glob(str(Path(*parts[:n_fixed_parts]))):  # noqa: PTH207 - absolute, too
         real_pattern = Path(glob.escape(os.path.realpath(start)), *parts[n_fixed_parts:])

@@ -1,4 +1,8 @@
-"""Combines a lead's configuration with a site's own settings, without opening or importing anything."""
+"""Combines a lead's configuration with a site's own settings, without opening or importing anything.
+
+A key's scope says who decides it. SHARED and PRIVACY keys are equal at all sites. For a LOCAL key the lead's
+value is only a default, and for an OWN key it is ignored. ``chosen`` holds what the site has set itself.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     """Apply a site's settings to its lead's configuration. Each takes effect, or is a conflict."""
     tree = offered.model_dump(mode="json")
     lead_values = leaves(tree)
+    # Reset the keys on which the lead has no say, and see what the site's settings would make of the rest.
     for key in lead_values:
         if scope_of(key) is Scope.OWN:
             put(tree, key, _DEFAULTS.get(key))
@@ -37,6 +42,7 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
         conflicts = [Conflict(_own_key(line, site), _misfit(line)) for line in str(error).splitlines()]
         return Reconciled(tree, {}, conflicts)
 
+    # The run keeps the lead's values, except for the data and the keys that a site decides.
     chosen = site.chosen(wanted)
     site_tree = wanted.model_dump(mode="json")
     result = Reconciled(tree | {"data": site_tree["data"]}, chosen, [*weakened_requests(wanted, offered)])
@@ -51,6 +57,7 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
 
 def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Collection[str]) -> None:
     """Add a conflict for each setting that all ranks must share, and that differs from the lead's."""
+    # With earlier conflicts, a differing privacy setting may be weaker, and must not be called better.
     weakened = bool(result.conflicts)
     for key in differing_keys(result.chosen, offered):
         scope = scope_of(key)
@@ -75,6 +82,7 @@ def use_own_locations(result: Reconciled, offered: Mapping[str, Any]) -> set[str
     replaced = set()
     for key, value in leaves(result.tree).items():
         site_value = result.chosen.get(key, _ABSENT)
+        # The site has named this very location itself.
         if site_value == value and (key.startswith("data.") or site_value == offered.get(key)):
             continue
         if not (locations := locations_in(key, value)):

@@ -73,7 +73,9 @@ def review(
             reconciled = with_lead(offered_config, rules.settings)
         else:
             reconciled = with_rank_zero(offered_config, requested, own)
-        warnings = [*reconciled.warnings, *(impose(policy, reconciled.tree) if policy else ())]
+        warnings = list(reconciled.warnings)
+        if policy:
+            warnings += impose(policy, reconciled.tree)  # This also changes the tree.
         config = make_config(reconciled.tree)
     except ConfigError as error:
         return Review(own, tuple(conflicts_of(error)))
@@ -91,7 +93,10 @@ def review(
         unchecked = functions.untrusted(
             references, functions.references_in(reconciled.chosen), patterns or ()
         )
-        conflicts += [*functions.unlisted(references, patterns)] or functions.refused_names(unchecked)
+        if unlisted := list(functions.unlisted(references, patterns)):
+            conflicts += unlisted
+        else:
+            conflicts += functions.refused_names(unchecked)
 
     if policy is not None and not own.data.local:
         reason = "a policy protects data that stay at their site; set data.local=true"

@@ -102,6 +102,7 @@ def load_policy(path: Path | str) -> Policy:
     except ConfigError as error:
         raise ConfigError("\n".join(f"{path}: {line}" for line in str(error).splitlines())) from error
 
+    # Anchor the relative paths at the file's folder. A key that is None or empty stays so.
     base = Path(glob.escape(str(folder)))
     files = policy.files and tuple(str(base / expand_home(pattern)) for pattern in policy.files)
     ledger = policy.ledger and folder / expand_home(policy.ledger)

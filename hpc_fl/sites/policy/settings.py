@@ -65,7 +65,9 @@ class SiteSettings:
         """Raise ConfigError if the ``data`` settings fit no data set that the lead may name."""
         data_settings = {key: value for key, value in self.values.items() if key.startswith("data.")}
         errors = []
-        for kind in (*FILE_DATA, *([] if self.data else ["own:function"])):
+        # Without --data, the lead may also name a function that loads the data.
+        kinds = FILE_DATA if self.data else (*FILE_DATA, "own:function")
+        for kind in kinds:
             try:
                 tree = SiteSettings(self.name, self.data, data_settings).applied_to({"data": {"name": kind}})
                 make_section(RunSchema, tree)
@@ -95,6 +97,7 @@ class SiteSettings:
             if names_code and any(site_key.startswith(f"{key}.") for site_key in self.values):
                 put(tree, key, {})
         for key, value in self.values.items():
+            # An empty mapping must not erase a section that the lead has filled.
             if value != {} or not _has_section(tree, key):
                 set_key(tree, key.split("."), value)
         data = tree["data"]
@@ -106,6 +109,8 @@ class SiteSettings:
 
     def chosen(self, wanted: RunSchema) -> dict[str, Any]:
         """Return the leaves of ``wanted``, the result of :meth:`applied_to`, that these settings decide."""
+        # A setting decides a leaf if the keys are equal, or one lies below the other. The final dots make the
+        # comparison go by whole names.
         prefixes = [f"{key}." for key, value in self.values.items() if value != {} or not _is_section(key)]
         prefixes += ["data.train.", "data.site."]
         return {

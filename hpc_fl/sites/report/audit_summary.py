@@ -44,6 +44,7 @@ def _read_audit_log(path: Path) -> list[dict[str, Any]]:
     for number, line in enumerate(path.read_text().splitlines(), 1):
         try:
             entry = json.loads(line)
+            # Reading the two keys raises KeyError if one is missing.
             entries.append({**entry, "bytes": entry["bytes"], "round": entry["round"]})
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigError(f"{path}, line {number}: damaged audit log entry ({error!r})") from error
@@ -73,21 +74,25 @@ def lines(folders: list[Path]) -> tuple[list[str], bool]:
             or any(last_entries[round_]["bytes"].get(kind, 0) != nbytes for kind, nbytes in by_kind.items())
         ]
         agrees = agrees and not mismatched_rounds
-        texts.append(
-            f"{'worker' if by_worker else 'rank '}{site}, {entries[-1]['host']}, "
-            + _rounds_summary(rounds, with_epsilon=not missing_noise)
-            + (f"; differs from rank 0's record in round {mismatched_rounds[0]}" if mismatched_rounds else "")
-            + "".join(f"\n  {row}" for row in _messages_summary(entries))
-        )
+
+        label = "worker" if by_worker else "rank "
+        text = f"{label}{site}, {entries[-1]['host']}, "
+        text += _rounds_summary(rounds, with_epsilon=not missing_noise)
+        if mismatched_rounds:
+            text += f"; differs from rank 0's record in round {mismatched_rounds[0]}"
+        text += "".join(f"\n  {row}" for row in _messages_summary(entries))
+        texts.append(text)
     if missing_noise:
         texts.append(f"warning: no privacy guarantee: the run began with a release in which {missing_noise}")
     return texts, agrees
 
 
 def _recorded_bytes(folders: list[Path]) -> dict[tuple[int, bool], dict[int, dict[str, int]]]:
-    """Return the recorded bytes by round and kind: of each rank (False), and of each worker's number (True).
+    """Return the bytes that the run's metrics record, as ``result[number, is_worker][round][kind]``.
 
-    Of several copies of a round's record, that of the longest file counts. A lost site's may be outdated.
+    Each sender is listed twice: by its rank, and by its worker's number, which stays the same when an elastic
+    run renumbers its ranks. Of several copies of a round's record, that of the longest file counts, because a
+    lost site's may be outdated.
     """
     copies = sorted(map(_records, folders), key=len)
     recorded: dict[tuple[int, bool], dict[int, dict[str, int]]] = {}

@@ -43,6 +43,7 @@ def own_scores(site: RunRecords) -> Figure | None:
     figure, [axes] = grid(1, len(keys), height=3.2)
     for axis, key in zip(axes, keys, strict=True):
         for (name, line), colour in zip(lines.items(), canvas.STACK, strict=False):
+            # matplotlib would read text between dollar signs as a formula.
             _draw(axis, line, key, name.replace("$", r"\$"), colour, "-")
         _draw(axis, overall, key, "all sites", INK, "--")
         axis.set(xlabel="round", ylabel=_PANELS[key])

@@ -63,6 +63,8 @@ def coarse_scores(
     Returns:
         The scores. ``estimated`` lists those that are not exact.
     """
+    # The density (BINS,) is the number of all ranks' rows in each bin. Without a histogram, the rows of a
+    # range are spread evenly over its bins.
     ranges = _divide(rows, census, add, max(least, census.people // _FINEST_SHARE))
     widths = [range_.stop - range_.start for range_ in ranges]
     uniform_density = np.repeat(
@@ -73,10 +75,12 @@ def coarse_scores(
     group_sizes = np.bincount(group_of_bin, density).round().astype(np.float64)
 
     positives, probabilities, matrix, rank_sums = _outcome_sums(rows, group_of_bin, density, add)
+    # Mann-Whitney: AUROC = 1/2 + (mean rank of the positive rows - that of the negative rows) / rows.
     class_sizes = matrix.sum(1)
     mean_ranks = rank_sums / class_sizes
     auroc = float(np.clip(0.5 + (mean_ranks[1] - mean_ranks[0]) / census.rows, 0, 1).round(12))
 
+    # (2, BINS): the estimated negative and positive rows, if each bin has the share of its group.
     positive_share = (positives / group_sizes)[group_of_bin]
     counts = density * np.stack([1 - positive_share, positive_share])
     if census.clustered:
@@ -148,6 +152,8 @@ def _outcome_sums(
     """
     group = group_of_bin[rows.bins]
     groups = int(group_of_bin[-1]) + 1
+    # Probabilities are counted in thousandths, and ranks in halves, so that both are integers. The cell of
+    # the confusion matrix is 2 * label + prediction.
     parts = [
         np.bincount(group, rows.labels, groups),
         np.bincount(group, _PROBABILITY_STEPS * PROBABILITIES[rows.bins], groups),

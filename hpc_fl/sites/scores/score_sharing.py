@@ -1,4 +1,7 @@
-"""Shares the parties' scores at the end of a run under secure aggregation, within a site's limits."""
+"""Shares the parties' scores at the end of a run under secure aggregation, within a site's limits.
+
+An "area" is a party's AUROC for one target, and ``told`` holds the scores of each target over all sites.
+"""
 
 from __future__ import annotations
 
@@ -63,11 +66,14 @@ class ScoreSharing(Callback):
 
         local = scores.local
         assert local is not None, "a run with data.local keeps local scores"
+
+        # Each site says whether it may share at all, and why any of its parties may not.
         parties = local.parties if self.by_party else ()
         allowed = self._count_end(local)
         sites = self._allgather([allowed, {party.name: self._refusal(party, allowed) for party in parties}])
         refusals = self._by_name([site_refusals for _, site_refusals in sites])
 
+        # The exact AUROC needs the histograms of all sites.
         if scores.told:
             target_scores = scores_by_target(local.targets, scores.told)
         else:
@@ -75,6 +81,7 @@ class ScoreSharing(Callback):
         if all(allowed for allowed, _ in sites):
             self._make_exact(target_scores, local)
 
+        # The parties that have not refused send their scores.
         hidden = self._hidden_by_subtraction(refusals, parties)
         local_entries = {
             party.name: self._shared(party, local, hidden) for party in parties if not refusals[party.name]
@@ -155,6 +162,7 @@ class ScoreSharing(Callback):
         for name in sorted(refusals.keys() - refusing, key=lambda name: (self.sizes[name], name)):
             codes = [party.people for party in parties if party.name in refusing | hidden]
             people = len(np.unique(np.concatenate(codes))) if codes else 0
+            # Each site adds at most the minimum count, which is all that the comparison needs.
             if self.masking.add(np.array([min(people, self.masking.least)]))[0] >= self.masking.least:
                 break
             hidden.add(name)

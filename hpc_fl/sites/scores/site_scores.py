@@ -28,6 +28,7 @@ def make_masking(context: RunContext) -> Masking | None:
     if not masks_scores(context.config):
         return None
     settings = allgather_integers(declare(context.transport, MINIMUM_COUNT), minimum_count(context.config))
+    # The strictest site decides. A shared test set needs no minimum, since every site has its rows.
     least = int(np.max(settings)) if context.parties.test is None else 0
     return Masking(masked_sum(context.transport, context.ledger, SCORE_SUMS), least)
 
@@ -38,7 +39,7 @@ def site_file_name(context: RunContext) -> str | None:
     if not len(store):
         return None
     name = quote(store.names[store.party_ids[0]], safe=" ")[:200]
-    return name if name.strip(".") else f"party{name}"
+    return name if name.strip(".") else f"party{name}"  # "." and ".." would name folders.
 
 
 def make_score_sharing(context: RunContext, folder: RunDir) -> ScoreSharing | None:

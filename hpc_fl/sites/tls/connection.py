@@ -31,6 +31,7 @@ class Backlog:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._used = 0
+        # Any thread may append here. Only ``reserve`` changes the count, so that it needs no lock.
         self.released: deque[int] = deque()
 
     def reserve(self, size: int) -> None:
@@ -119,6 +120,7 @@ class Connection:
     async def _send_queued(self) -> None:
         try:
             while self._queue:
+                # The entry (message, reservation) stays queued until it is sent, to keep its reservation.
                 message = memoryview(self._queue[0][0])
                 for start in range(0, len(message), MAX_FRAME):
                     if self._writer.is_closing():

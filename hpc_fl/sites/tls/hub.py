@@ -111,6 +111,7 @@ class RemoteHub(Hub, ABC):
         """Send a serialised message to these ranks. Runs in the connection thread."""
 
     def _send_data(self, key: Key, rank: int, body: object) -> None:
+        """Send the message of the group's ``rank`` to its other addressees. ``key[0]`` names the group."""
         if others := addressees(key, self.members[key[0]], self.rank):
             message = pack_fields(to=others, key=key, rank=rank, body=body)
             if len(message) > MAX_MESSAGE:
@@ -121,10 +122,11 @@ class RemoteHub(Hub, ABC):
             self._soon(self._write, others, message)
 
     def receivers(self, ranks: Sequence[int]) -> int:
-        return 1
+        return 1  # Only this rank reads this mailbox.
 
     def put(self, key: Key, rank: int, message: object) -> None:
         self._send_data(key, rank, message)
+        # No rank is -1, so this asks whether the message is also for its own sender.
         if self.rank in addressees(key, self.members[key[0]], sender=-1):
             super().put(key, rank, message)
 
@@ -138,6 +140,7 @@ class RemoteHub(Hub, ABC):
         except DeadRanksError as error:
             if key[0] in self.revoked:
                 raise
+            # Here a rank counts as dead once it has closed its connection. Name one that is still awaited.
             members = self.members[key[0]]
             posted = self.messages[key]
             gone = next(members[rank] for rank in ranks if rank in error.ranks and rank not in posted)

@@ -141,6 +141,7 @@ def _issue(folder: Path, names: Sequence[str], keys: dict[str, IssuedKey]) -> li
     authority = _authority(folder, names, keys)
     lead = _file(folder, LEAD)
     for name in names:
+        # A site's key records the lead's present generation, so that the site refuses older keys of the lead.
         generation = read_certificate(lead).lead_generation if lead.exists() else 0
         if name == LEAD:  # The time exceeds the generation of a lead's key whose file is gone.
             generation = max(generation + 1, time.time_ns())

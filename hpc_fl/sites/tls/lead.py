@@ -146,6 +146,7 @@ class LeadHub(RemoteHub):
         return [name for name in self._sites if name not in self._connected]
 
     async def _assign_ranks(self) -> None:
+        """Wait for all sites, or for enough of them and a pause in arrivals, and send each its rank."""
         timed_out = False
         while True:
             self._dismiss_invalid_keys()
@@ -212,6 +213,7 @@ class LeadHub(RemoteHub):
         return site.answered.is_set()
 
     async def _serve(self, connection: Connection, release: str, clock: float) -> None:
+        """Admit or refuse a site that has greeted, and handle its messages until its connection ends."""
         try:
             refusal = await self._refusal(connection.peer, release)
         except asyncio.CancelledError:
@@ -236,12 +238,13 @@ class LeadHub(RemoteHub):
             await connection.close(0 if self.closed else CONNECT_TIMEOUT)
 
     def _admit(self, site: _Site) -> None:
+        """Register a site's connection, in place of an earlier one, and act on its arrival."""
         name = site.name
         earlier = self._connected.get(site.name)
         self._connected[name] = site
-        if name in self.names:
+        if name in self.names:  # It has a rank in the running group, and its messages may have been lost.
             self._fail_all(f"{name} stopped answering and has reconnected", lost=True)
-        elif self.size:
+        elif self.size:  # The run has begun without it.
             self._say(f"{name} has connected: all sites reconnect after this round to include it")
             self.again = True
             self._write(list(self._ranked), pack_fields(again=True))
@@ -277,7 +280,7 @@ class LeadHub(RemoteHub):
                 raise ProtocolError("a message in the name of another rank")
             if self.rank in fields["to"]:
                 self._deliver(fields, share)
-            self._write(fields["to"], message, share)
+            self._write(fields["to"], message, share)  # Relays the bytes as they came.
             return True
         match list(fields.items()):
             case [("over", True)]:
@@ -290,6 +293,7 @@ class LeadHub(RemoteHub):
                 site.answered.set()
             case [("told", str(name))] if site.rank is not None and name in SIGNALS:
                 self._say(f"{site.name} asks all to stop ({name})")
+            # The site must have a rank, and its exit code must fit into 32 bits.
             case [("failure", True), ("code", None | int() as code)] if (
                 site.rank and abs(code or 0) < 1 << 31
             ):

@@ -78,7 +78,7 @@ class Listener:
                 connection = Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
                 greeting = parse_greeting(await read_message(reader, MAX_GREETING))
             self._greeted(connection, *greeting)
-            connection = None
+            connection = None  # It is handed over, and must not be aborted below.
         except ProtocolError as error:
             self._say(f"refused: {printable(connection.peer.name) if connection else 'a site'} sent {error}")
         except (OSError, EOFError):
@@ -103,6 +103,7 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     try:
         addresses = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, _, _, _, address in dict.fromkeys(addresses):
+            # If port 0 has let the system choose, the further sockets take the port of the first.
             bound_port = sockets[0].getsockname()[1] if sockets else port
             try:
                 sockets.append(socket.create_server((address[0], bound_port, *address[2:]), family=family))

@@ -85,7 +85,7 @@ def group_name(label: Hashable, members: Sequence[int]) -> Hashable:
 def addressees(key: Key, members: Sequence[int], sender: int) -> list[int]:
     """Return the world ranks other than ``sender`` that get the message under ``key``."""
     match key:
-        case (_, _, int(dest), _, _):
+        case (_, _, int(dest), _, _):  # A point-to-point message: (group, source, dest, tag, number).
             members = [members[dest]]
     return [rank for rank in members if rank != sender]
 
@@ -108,6 +108,8 @@ def check_data(fields: dict[str, Any], size: int) -> int:
     members = _members(key[0], size)
     if type(rank) is not int or not 0 <= rank < len(members):
         raise ProtocolError("a rank that is not in its group")
+    # After the group's name, a key has a collective's number, or "living" and the number of a query for the
+    # living ranks, or the (source, dest, tag, number) of a point-to-point message.
     match key[1:]:
         case (int(),):
             fits = _fits_collective(body, rank, len(members))
@@ -131,6 +133,7 @@ def _is_plain(value: object) -> bool:
 
 
 def _members(group: object, size: int) -> Sequence[int]:
+    """Return the world ranks of the group with this name. They must be distinct, and below ``size``."""
     if group == WORLD:
         return range(size)
     match group:

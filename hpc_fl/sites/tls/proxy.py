@@ -59,7 +59,7 @@ def proxy_for(host: str, port: int) -> Proxy | None:
         parts = urlsplit(f"//{host_part}")
         proxy_host = _ascii_host(parts.hostname or "")
         proxy_port = parts.port or 80
-    except ValueError:
+    except ValueError:  # Reported below, unless the proxy is not needed.
         proxy_host = ""
         proxy_port = 0
     if _is_loopback(host) and not _is_loopback(proxy_host):
@@ -95,6 +95,8 @@ def _matches(entry: str, host: str, port: int) -> bool:
     """Whether an entry of NO_PROXY (*, a domain, an address or a network) covers this host and port."""
     entry = entry.lower().removesuffix(f":{port}").strip("[]")
     host = host.lower().rstrip(".")
+
+    # A host that is an IP address is compared with addresses and networks, and any other with domains.
     with suppress(ValueError):
         address = ipaddress.ip_address(host)
         with suppress(ValueError):
@@ -149,6 +151,7 @@ def _open_tunnel(line: socket.socket, proxy: Proxy, target: str) -> None:
             f"{proxy} {problem} (407): set {proxy.variable}=http://USER:PASSWORD@HOST:PORT. Only Basic "
             "authentication is supported"
         )
+    # A server error may pass, so it is an OSError, after which the site tries again. 501 will not pass.
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED:
         raise ConnectionRefusedError(f"the proxy cannot reach the lead: status {status}")
     if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
@@ -160,6 +163,7 @@ def _open_tunnel(line: socket.socket, proxy: Proxy, target: str) -> None:
 
 def _read_status(line: socket.socket, proxy: Proxy) -> int:
     """Read exactly the head of the proxy's answer. Its text is never shown, as it may repeat the request."""
+    # One byte at a time, because whatever follows the head belongs to TLS.
     head = bytearray()
     while not head.endswith((b"\r\n\r\n", b"\n\n")) and len(head) < _LONGEST_ANSWER:
         if not (byte := line.recv(1)):

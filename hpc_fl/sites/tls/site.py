@@ -148,6 +148,7 @@ class SiteHub(RemoteHub):
 
     async def _read(self, connection: Connection) -> None:
         """Handle the lead's messages until it closes. A broken connection or protocol fails the run."""
+        # The messages of all ranks arrive on this one connection.
         backlog = Backlog(MAX_BACKLOG * self.size)
         try:
             while self._handle(*await self._receive(connection, backlog)):

@@ -42,7 +42,7 @@ class TlsTransport(InProcessTransport):
         """Set `local_rank` and `local_size`, given an identifier of each rank's machine."""
         self._machines = machines
         self.local_rank = machines[: self.rank].count(machines[self.rank])
-        self.node = machines.index(machines[self.rank])
+        self.node = machines.index(machines[self.rank])  # the lowest rank on this machine
         self.local_size = machines.count(machines[self.rank])
 
     def _subgroup(self, ranks: list[int], name: Hashable) -> TlsTransport:
