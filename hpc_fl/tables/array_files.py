@@ -31,7 +31,9 @@ def read_npz(path: Path, target: str, features: Sequence[str], subject: str | No
     """Read the array x, of any shape, and the arrays that ``target`` and ``subject`` name."""
     if features and tuple(features) != ALL:
         raise DataError(f"{path}: data.features chooses columns of a table, and an array x has no names")
-    names = ["x", target, *([] if subject is None else [subject])]
+    names = ["x", target]
+    if subject is not None:
+        names.append(subject)
     keywords = ", ".join(f"{name}=" for name in names)
     arrays = _read_arrays(path, names, f"write it with np.savez(path, {keywords})")
     if subject is None:
@@ -41,6 +43,7 @@ def read_npz(path: Path, target: str, features: Sequence[str], subject: str | No
             f"{path}: {subject!r} (data.subject) has shape {arrays[subject].shape}, expected (n,)"
         )
 
+    # The subjects become a text column: indices into ``words``, with -1 where one is missing.
     distinct, codes = np.unique(arrays[subject], return_inverse=True)
     words = tuple(distinct.astype(str).tolist())
     values = np.where(np.isin(words, ("", "nan"))[codes], -1, codes).astype(np.float64)
@@ -109,7 +112,7 @@ def _load_member(path: Path, archive: ZipFile, info: ZipInfo) -> Array:
 def _content_start(path: Path, info: ZipInfo) -> int:
     """Return the file offset of a ZIP member's content, after its 30-byte header, name and extra field."""
     with path.open("rb") as file:
-        file.seek(info.header_offset + 26)
+        file.seek(info.header_offset + 26)  # The header ends with the two lengths.
         name_length, extra_length = struct.unpack("<HH", file.read(4))
     return int(info.header_offset + 30 + name_length + extra_length)
 

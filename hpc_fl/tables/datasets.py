@@ -195,6 +195,7 @@ def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: 
             raise DataError("data.classes is for tables of numbers, and another site's table holds more")
         return reader.unprepared()
 
+    # ``waiting`` is data without parties, whose tables are read once the sites fit their preprocessing.
     site_files = reader.files
     waiting = LocalData(site_files.name, unprepared=unprepared, waits=True)
     fitted_before = reader.began is not None and reader.began.recipe is not None
@@ -202,6 +203,7 @@ def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: 
     if (required and not site_files.grows) or len(reader.targets) > 1:
         return waiting
 
+    # Try the tables as plain numbers. If they hold more, fall back on a preprocessing where that is allowed.
     has_arrays = any(path.suffix.lower() == ".npz" for path in site_files.paths)
     could_preprocess = prepare != "none" and classes is None and not has_arrays
     can_wait = could_preprocess and not site_files.grows
@@ -222,4 +224,5 @@ def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: 
         return replace(waiting, unprepared=lambda: noted)
     if prepare == "auto":
         data = replace(data, notes=(*data.notes, _ONLINE_IS_UNSCALED))
+    # Another site may need a preprocessing, for which this site must then read its tables again.
     return data if prepare == "none" else replace(data, unprepared=unprepared)

@@ -1,4 +1,7 @@
-"""Reads a site's tables in one of three ways: as numbers, by a declaration, or for a fitted preprocessing."""
+"""Reads a site's tables in one of three ways: as numbers, by a declaration, or for a fitted preprocessing.
+
+To screen a table is to find each row's person, and the columns that only identify people or count rows.
+"""
 
 from __future__ import annotations
 
@@ -179,11 +182,16 @@ class FileReader:
         screening: Screening,
         names: Sequence[str] = (),
     ) -> Screened:
-        """Screen a table. Without a subject, also examine likely identifiers among its other columns."""
+        """Screen a table. Without a subject, also examine likely identifiers among its other columns.
+
+        ``targets`` is None if the caller has no raw columns. ``ids`` is the subject's column, and ``names``
+        are the names of all columns of the file, which are read if they are not given.
+        """
         may_have_unused = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
         if ids is not None or not may_have_unused:
             return screening.screen(columns, targets or (), ids)
 
+        # The file is read again as text, without the rules that exclude columns or blank their cells.
         plain = ColumnRules(columns=self.rules.columns, blank_merged_cells=self.rules.blank_merged_cells)
         legacy = self.files.legacy
 
@@ -216,6 +224,7 @@ def _likely_identifiers(names: Sequence[str], used: Sequence[str]) -> list[str]:
 def _as_numbers(column: RawColumn) -> RawColumn:
     """Return a text column as numbers, if that is all that it holds."""
     try:
+        # A missing cell has the index -1, which selects the final NaN.
         numbers = np.array([*map(float, column.words), np.nan])
     except ValueError:
         return column

@@ -94,6 +94,7 @@ class SiteFiles:
         shared = [
             part(path, rows_with_people(screened[path].people, len(sources[path]))) for path in self.shared
         ]
+        # Without labels, a stratified split depends only on the rows' positions, and so on no private value.
         has_labels = sources[self.own[0]].labels is not None
         by_position = self.split == "stratified" and not has_labels and not self.grows
         provenance = PROVENANCE[self.split] if self.share and not by_position else AS_GIVEN
@@ -101,6 +102,7 @@ class SiteFiles:
         return LocalData(self.name, parties, test=test, provenance=provenance)
 
     def _sides(self, sources: Mapping[Path, Source], screened: Mapping[Path, Screened]) -> list[Sides]:
+        """Return each party's (training rows, held-out rows), split by person if there is a subject."""
         if self.subject is None:
             return [split_rows(sources[path], self.share, self.split, grows=self.grows) for path in self.own]
         people = [codes for path in self.own if (codes := screened[path].people) is not None]

@@ -121,6 +121,7 @@ class VerticalTable:
         """
         table, labels, subjects = _read_columns(path, id_, target, subject, features, decimal, rules, legacy)
 
+        # The table's target column holds the ids.
         notes = [*table.remarks]
         absent = table.target.gaps
         if without_id := int(absent.sum()):
@@ -162,6 +163,7 @@ class VerticalTable:
         A hash of the subject, or else of the id, decides, so that adding rows never moves a training row to
         the test set.
         """
+        # Each row draws a number in [0, 1): a hash of 64 bits, or a person's code of 63.
         if self.subjects is None:
             names = (normalise_id(self.ids[row]).encode() for row in rows)
             hashes = [blake2b(name, digest_size=8, person=b"hpc_fl sides").digest() for name in names]
@@ -212,6 +214,10 @@ class VerticalTable:
     def _unprepared(
         self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
     ) -> RawSiteTables:
+        """Return ``rows`` as a site's raw table, split as ``sides`` says and without detected identifiers.
+
+        With a stored ``recipe``, the columns keep the types and the selection with which the run began.
+        """
         task, target = self._task_and_target
         whole = RawTable(tuple(self.features), target)
         kept: set[str] | None = None

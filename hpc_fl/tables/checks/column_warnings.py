@@ -63,6 +63,7 @@ def missing_codes(
     names: Sequence[str], columns: Sequence[NDArray[Any] | None], profile: Profile
 ) -> Iterator[Finding]:
     """Find numbers such as 999 or -9, and zeros among measurements, that seem to stand for missing values."""
+    # Only a column whose extremes may be a code is worth sorting.
     ends = np.stack([profile.low, profile.high]).astype(np.float32)
     measured = profile.distinct > _MAX_CODES
     suspects = np.isin(ends, _CODES).any(0) | (measured & ((profile.low == 0) | (profile.high > 999)))
@@ -80,22 +81,27 @@ def _is_missing_code(at: int, distinct: NDArray[np.float32], counts: NDArray[np.
     """Return whether ``distinct[at]`` stands apart from a column's other sorted values."""
     code = float(distinct[at])
     repeats = counts[at]
-    # A column may have several codes, such as 998 and 999, or -8 and -9.
+    # A column may have several codes, such as 998 and 999, or -8 and -9. The codes of this sign that are
+    # not much smaller are therefore no part of the rest.
     others = (distinct != 0) if code == 0 else ~(np.isin(distinct, _CODES) & (distinct / code > 0.7))
     rest = distinct[others].astype(np.float64)
     rest_counts = counts[others]
     if not len(rest):
         return False
 
+    # A repeated zero is suspicious among positive measurements that lie far from zero.
     if code == 0:
         mean = np.average(rest, weights=rest_counts)
         deviation = np.sqrt(np.average((rest - mean) ** 2, weights=rest_counts))
         return bool(
             repeats >= _MIN_REPEATS and len(rest) > _MAX_CODES and rest[0] > 0 and mean > 3.5 * deviation
         )
-    if code < 0 <= rest[0]:
+    if code < 0 <= rest[0]:  # The only negative values are codes.
         return bool(code < -1 or rest[0] > 1)  # -1, 0 and 1 are ordinary values.
 
+    # ``gap`` is how far the code lies outside the range of the rest, and a spike is a code that is far more
+    # frequent than the highest other values. The smaller a code, the more likely it is a real value, and the
+    # more evidence it needs.
     gap = max(code - rest[-1], rest[0] - code)
     spread = rest[-1] - rest[0]
     if abs(code) < 10:
@@ -128,20 +134,27 @@ def telling_gaps(
 
 
 def _gives_away(among_empty: NDArray[np.intp], sizes: NDArray[np.intp], surprise: float) -> bool:
-    """Return whether emptiness nearly equals a class, or nearly implies one that is not the rule anyway."""
+    """Return whether being empty nearly coincides with a class, or nearly implies one that is not dominant.
+
+    ``among_empty`` and ``sizes`` count each class's rows with an empty cell, and all its rows. The
+    association must also be significant: its negative log probability must exceed ``surprise``.
+    """
     rows = float(sizes.sum())
     empty = float(among_empty.sum())
     groups = np.array([empty, rows - empty])
-    margins = np.stack([sizes, rows - sizes], 1)
+    margins = np.stack([sizes, rows - sizes], 1)  # (class, in it or not)
     if not groups.all():
         return False
 
+    # A 2 x 2 contingency table for each class.
     in_class = np.stack([among_empty, sizes - among_empty], 1)
     observed = np.stack([in_class, groups - in_class], 1)  # (class, in it or not, empty or not)
     expected = margins[:, :, None] * groups / rows
     with np.errstate(divide="ignore", invalid="ignore"):
         log_ratio = np.nansum(observed * np.log(observed / expected), (1, 2))  # Half of the G statistic.
         phi = np.sqrt(np.nansum((observed - expected) ** 2 / expected, (1, 2)) / rows)
+    # phi is the correlation of the two flags. A class is implied if it has 95% of the empty rows or of the
+    # filled rows, but at most 75% of all rows.
     implies = (in_class >= 0.95 * groups).any(1) & (sizes <= 0.75 * rows)
     return bool(((log_ratio > surprise) & (implies | (phi > 0.8))).any())
 
@@ -159,6 +172,7 @@ def leaking_inputs(names: Sequence[str], x: NDArray[Any], target: str, y: NDArra
         log_orders = lgamma(len(y) + 1) - lgamma(no.sum() + 1) - lgamma(yes.sum() + 1)
         if not (no | yes).all() or log_orders < required_surprise(2 * len(names)):
             return
+        # An input leaks if one threshold separates the two classes perfectly.
         yes_is_higher = x.max(0, where=no, initial=-np.inf) < x.min(0, where=yes, initial=np.inf)
         no_is_higher = x.max(0, where=yes, initial=-np.inf) < x.min(0, where=no, initial=np.inf)
         leaks = yes_is_higher | no_is_higher
@@ -170,6 +184,7 @@ def leaking_inputs(names: Sequence[str], x: NDArray[Any], target: str, y: NDArra
 def _correlations(x: NDArray[Any], y: Floats) -> Floats:
     """Return the correlation of each column of ``x`` with ``y``, or NaN if it is constant."""
     y = y - y.mean()
+    # Each column's sum of squared differences from its mean, without a centred copy of x.
     squares = np.einsum("ij,ij->j", x, x, dtype=np.float64) - x.sum(0, dtype=np.float64) ** 2 / len(x)
     varies = x.min(0) < x.max(0)
     with np.errstate(divide="ignore", invalid="ignore"):

@@ -107,6 +107,7 @@ def _may_identify(column: RawColumn) -> bool:
         return False
     if column.kind != "number":
         return column.kind == "text"
+    # Fractions are measurements, unless they often repeat in adjacent rows, as a person's weight does.
     first = column.values[:_SAMPLED_VALUES]
     if not (first % 1 > 0).any():
         return True
@@ -115,7 +116,10 @@ def _may_identify(column: RawColumn) -> bool:
 
 
 class _Groups:
-    """The rows of a table, grouped by the values of one column."""
+    """The rows of a table, grouped by the values of one column.
+
+    ``rows`` and ``values`` omit the missing cells. ``small`` says whether a group could be one person's rows.
+    """
 
     def __init__(self, column: RawColumn) -> None:
         self.column = column
@@ -127,6 +131,7 @@ class _Groups:
     @property
     def adjacent(self) -> bool:
         """Whether the rows of nearly every value follow each other."""
+        # There are changes + 1 runs of equal values, and ideally one run for each value.
         changes = np.count_nonzero(self.values[1:] != self.values[:-1])
         return bool(_NEARLY_ALL * (changes + 1) <= len(self.distinct))
 
@@ -145,6 +150,7 @@ class _Groups:
         """Whether the values look like "MRN-20417", like hashes, or like unrounded numbers of many digits."""
         if self.column.kind != "text":
             low, high = self.distinct[[0, -1]]
+            # At least six digits, all of one magnitude, and mostly not ending in 0.
             return bool(low >= 100_000 and high < 10 * low and (self.distinct % 10 > 0).mean() > 0.5)
         words = self.words
         return sum(bool(_LONG_SERIAL.fullmatch(word)) for word in words) >= _NEARLY_ALL * len(words)
@@ -156,6 +162,7 @@ class _Groups:
         rows = self.rows[order]
         same = np.diff(self.values[order]) == 0
         pair_starts = np.flatnonzero(same)
+        # An even sample of the pairs bounds the cost.
         pair_starts = pair_starts[:: len(pair_starts) // _COMPARED_PAIRS + 1]
         return rows[pair_starts], rows[pair_starts + 1], rows[np.append(True, ~same)]
 
@@ -191,8 +198,10 @@ class _ComparedColumns:
         constant = np.zeros(len(self.columns), bool)
         for index in np.flatnonzero(agreement >= _CONSTANT):
             column = self.columns[index]
+            # A text column with a value of its own for each group is only another name for the groups.
             steps = np.diff(ranks[index, first_rows])
             renames = column.kind == "text" and len(np.unique(ranks[index, first_rows])) == len(first_rows)
+            # The agreement must be beyond chance, and the signs of the steps must change ``turns`` times.
             constant[index] = (
                 column is not groups.column
                 and not renames
@@ -212,19 +221,24 @@ def _divergence(seen: float, chance: float) -> float:
 
 
 def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared: bool) -> Role | None:
+    """Return what a column seems to be, or None for an ordinary feature.
+
+    ``hint`` is what its name suggests, and ``declared`` says that the user has declared it as categorical.
+    """
     distinct = len(groups.distinct)
     text = groups.column.kind == "text"
     if hint == "attribute" and not groups.long_serials:
         # An unrounded age or weight is no identifier, but can still show which rows are one person's.
         repeats = (groups.distinct % 1).any() and _MIN_VALUES_UNNAMED <= distinct < len(groups.rows)
         return _role_of_numbers(groups, hint, others) if repeats else None
-    if distinct == len(groups.rows):
+    if distinct == len(groups.rows):  # No value repeats.
         return "counter" if not text and _counts_rows(groups) else None
     if hint == "person" and _could_be_names(groups):
         return "named"
     if distinct < (_MIN_VALUES if hint == "id" else _MIN_VALUES_UNNAMED):
         return None
     if text:
+        # The more the user or the name speaks for a category, the more signs of an identifier are needed.
         if declared:
             needed = 4
         elif hint == "attribute":
@@ -241,6 +255,7 @@ def _counts_rows(groups: _Groups) -> bool:
     steps = np.diff(groups.values)
     if len(values) < _MIN_VALUES or (values % 1).any():
         return False
+    # A short table must count in steps of 1. A long one may lack up to half of the numbers, or be shuffled.
     ascending = (steps > 0).all() and values[-1] - values[0] < 2 * len(values)
     loose = len(values) >= MIN_ROWS_OF_CERTAIN_COUNTER and (ascending or groups.dense)
     return bool(loose or (steps == 1).all())
@@ -257,11 +272,15 @@ def _could_be_names(groups: _Groups) -> bool:
 
 def _text_evidence(groups: _Groups, hint: NameHint, others: _ComparedColumns) -> int:
     """Count the signs that a text column is an identifier. The strong ones count twice."""
+    # ``outcome`` and ``attribute`` say whether the target, and whether another column, is constant within
+    # each value. The form is a strong sign for long serial numbers, and a weak one for a common prefix, as in
+    # P1, P2.
     prefixes = {match[1] if (match := _SERIAL.fullmatch(word)) else word for word in groups.words}
     outcome, attribute = others.constant_within(groups)
     form = 2 if groups.long_serials else len(prefixes) == 1
     if not groups.small and not outcome and not attribute:
         return form + (hint == "id" and groups.adjacent)
+    # A constant target counts twice if the groups are small enough to be people.
     return form + outcome * (1 + groups.small) + attribute + groups.adjacent + (hint == "id")
 
 
@@ -269,12 +288,14 @@ def _role_of_numbers(groups: _Groups, hint: NameHint, others: _ComparedColumns) 
     """Tell a numeric identifier, which is a serial number, from a measurement that is constant per person."""
     distinct = groups.distinct
     adjacent = groups.adjacent
+    # Whether the target, and whether another column, is constant within each value.
     outcome, attribute = others.constant_within(groups, turns=2 if adjacent else 4)
-    if not (distinct % 1).any():
+    if not (distinct % 1).any():  # Only integers can be serial numbers.
         ascending = bool((np.diff(groups.values) >= 0).all())
         long = groups.long_serials
         if (outcome or attribute) and (groups.dense or ascending or long or hint == "id"):
             return "repeated"
+        # Without a constant column, small groups of adjacent rows must look numbered.
         serial = groups.dense and len(distinct) >= 10 and (distinct[0] in (0, 1) or distinct[0] > 100)
         if adjacent and groups.small and (long or hint == "id" or (serial and ascending and _even(groups))):
             return "repeated"

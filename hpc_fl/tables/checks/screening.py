@@ -73,6 +73,7 @@ class Screening:
         findings = find_identifiers([*columns, *unused], targets, categorical)
         used = {id(column) for column in columns}
 
+        # Each row's person comes from the declared subject, or else from the likeliest identifier.
         warnings = []
         if ids is not None:
             people = person_codes(ids)
@@ -87,6 +88,7 @@ class Screening:
         else:
             people = None
 
+        # Decide for each detected feature whether it stays. Columns with the same fate share a warning.
         findings = [
             finding for finding in findings if id(finding.column) in used and finding.role != "suspected"
         ]
@@ -139,7 +141,8 @@ def _besides_subject(found: Sequence[Finding], people: Int64Array) -> list[Findi
             return False
         if one.column.kind != "text":
             return True
-        # Categories are sent, so a subject that is finer than a person must not clear a person's identifier.
+        # Categories are sent to other sites, so text needs more proof: the subject might be a visit, and this
+        # column the person. Nearly every subject must have one value, and subjects must have several rows.
         pairs = people_per_value(one.column.values, people)[1].sum()
         return not one.confirmed and bool(_NEARLY_ALL * pairs <= subjects < _NEARLY_ALL * len(people))
 

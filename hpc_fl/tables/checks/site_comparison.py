@@ -45,6 +45,7 @@ def unlike_the_others(names: Sequence[str], own: Profile, pooled: Moments) -> It
         t_squared = distance**2 / (variance * (1 / own.count + 1 / others.count))
         significance = degrees_of_freedom / 2 * np.log1p(t_squared / degrees_of_freedom)
 
+    # A constant is suspicious if chance cannot explain it, or if it is no small integer such as a code.
     measurement = (own.whole == 0) | (np.abs(own.mean) > _MAX_LEVELS)
     constant = (own.distinct == 1) & (own.count >= _MIN_CONSTANT_VALUES) & (unlikely | measurement)
     far = (
@@ -85,6 +86,7 @@ def shifted_codes(
 
     ranges = sites.union((index, low, high) for _, index, low, high in coded_columns)
     for party, index, low, high in coded_columns:
+        # ``top`` is the number of codes. Warn if both 0..top - 1 and 1..top occur, but no table has 0..top.
         top = high + 1 - low
         if (index, 0, top - 1) in ranges and (index, 1, top) in ranges and (index, 0, top) not in ranges:
             detail = f"is coded {low} to {high}, and {1 - low} to {top - low} in another table"
@@ -119,6 +121,8 @@ def unlike_categories(
         detail = f"has {few(here, 4)} where other tables have {few(there, 4)}"
         yield Finding(name, detail, "use one spelling for each category at every site")
     elif absent.sum() == len(words) - 1:
+        # This table has a single category. Its n rows would all have it with the probability p ** n, where p
+        # is the category's share in the other tables.
         elsewhere = rows - own.clip(0)
         if -own.max() * log(elsewhere[shared].sum() / elsewhere.sum()) > required_surprise(len(words)):
             yield Finding(name, f"is always {words[int(own.argmax())]}, and varies elsewhere", _NOT_RECORDED)
@@ -159,6 +163,7 @@ def numeric_warnings(
 
     by_party = {party: [*missing_codes(names, values[party], profiles[party])] for party in tables}
     for party, (_, y) in tables.items():
+        # A target's mean is compared only in a regression, where it has a unit.
         unlike = unlike_the_others(names, profiles[party], pooled)
         by_party[party] += (finding for finding in unlike if finding.column != target or y.dtype.kind == "f")
     for party, finding in shifted_codes(names, profiles, sites):

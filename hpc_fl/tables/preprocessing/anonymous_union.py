@@ -59,6 +59,7 @@ class Sites:
             width = next(width for width in _WIDTHS if len(encoded) <= width)
             by_width[width][encoded.ljust(width)] = count
 
+        # The total number of items of each width decides the size of its table.
         totals = self.sum(np.array([len(padded) for padded in by_width.values()], np.int64))
         all_counts = Counter[Item]()
         for (width, padded), total in zip(by_width.items(), totals, strict=True):
@@ -101,9 +102,11 @@ class _BloomTable:
         return np.frombuffer(digests, "<u4").reshape(-1, 1 + _HASHES).astype(np.int64)
 
     def add(self, counts: Mapping[bytes, int], sign: int) -> None:
+        """Add each item to its cells as often as ``counts`` says, or remove it with ``sign=-1``."""
         hashes = self._hashes(counts)
         part = len(self.cells) // _HASHES
         words = np.frombuffer(b"".join(counts), "<u4").reshape(len(counts), self.cells.shape[1] - 2)
+        # (items, 2 + words): what one occurrence of each item adds to a cell.
         rows = np.column_stack([np.ones(len(counts), np.int64), hashes[:, 0], words])
         rows *= sign * np.array([*counts.values()], np.int64)[:, None]
         for index in range(_HASHES):

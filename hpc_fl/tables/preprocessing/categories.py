@@ -21,6 +21,7 @@ def are_yes_no(words: Iterable[str]) -> bool:
     """
     normalised = {normalise_name(word) for word in words}
     letters = {word for word in normalised & _YES if len(word) == 1 and word.isalpha()}
+    # If all are answers, both kinds must occur. 0 and 1 alone are numbers.
     if normalised <= _YES | _NO:
         both = normalised & _YES and normalised & _NO and normalised != {"0", "1"}
         return bool(both) and (len(letters) < 2 or letters == {"y", "j"})

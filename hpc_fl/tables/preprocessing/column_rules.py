@@ -227,6 +227,7 @@ class ColumnRules:
         if not self.positive:
             return target
         text = target.as_text()
+        # A missing cell has the index -1, which selects the final -1 and so stays missing.
         classes = np.array([*map(self.is_positive, text.words), -1], np.float64)
         return RawColumn(target.name, "text", classes[text.values.astype(np.int64)], self.outcomes)
 

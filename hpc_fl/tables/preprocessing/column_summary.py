@@ -56,6 +56,7 @@ class ColumnSummary:
         people = None if people is None else people[filled]
         distinct, counts = people_per_value(present, people)
         words: tuple[str, ...] = ()
+        # Text whose values are nearly all different is free text, of which nothing is shared.
         if column.kind == "text" and len(distinct) < max(_MIN_FREE_TEXT_VALUES, 0.9 * len(present)):
             words = tuple(column.words[int(place)] for place in distinct[counts >= least])
         return cls(

@@ -63,6 +63,7 @@ def declared_preprocessor(
         *(_categorical_feature(name, words) for name, words in categories.items()),
     ]
     declared = {column_key(column.name): column for column in columns}
+    # Of two declarations with one key, the dictionary has kept only the later one.
     if twice := [column.name for column in columns if declared[column_key(column.name)] is not column]:
         raise DataError(f"data.ranges, data.categories: {twice[0]!r} is declared twice; declare it once")
 
@@ -81,7 +82,7 @@ def declared_preprocessor(
 
     chosen = tuple(declared[column_key(name)] for name in features)
     values = tuple[str, ...]()
-    if rules.positive:
+    if rules.positive:  # The targets' declared values are reduced to a negative and a positive class.
         values = _target_values([declared.get(column_key(name)) for name in targets], rules)
         declared |= {column_key(name): Feature(name, "text", words=rules.outcomes) for name in targets}
     first, *more = (
@@ -229,6 +230,7 @@ def _parse_column(path: Path, feature: Feature, column: RawColumn, decimal: str)
             _log.warning("%s: %d cells of %r are in no declared category", path, unknown, feature.name)
         return column
     parsed = [parse_cell(str(path), feature.name, word, feature.kind, decimal) for word in column.words]
+    # A missing cell has the index -1, which selects the final NaN.
     values = np.array([*parsed, np.nan])[column.values.astype(np.int64)]
     if outside := int(((values < feature.bounds[0]) | (values > feature.bounds[1])).sum()):
         _log.warning("%s: %d cells of %r are clipped to the declared range", path, outside, feature.name)

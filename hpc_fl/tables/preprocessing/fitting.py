@@ -49,6 +49,7 @@ def agree_on_rules(
     Raises:
         DataError: If no table has a declared column or a positive value, or every row is positive.
     """
+    # Each item is a pair (what, value). Their union shows what holds at any site, but not at which.
     items: list[Item] = []
     for table in tables:
         items += [("column", key) for key in rules.columns_among(column_names(table))]
@@ -61,6 +62,7 @@ def agree_on_rules(
                 items.append(("negative", ""))
     all_items = joint.sites.union(items)
 
+    # The number of tables that have each declaration of the outcomes.
     declared = {str(text): count for (what, text), count in all_items.items() if what == "declared"}
     everywhere = sum(declared.values()) == joint.tables
     target = joint.common[0]
@@ -103,6 +105,7 @@ def fit(
     Raises:
         DataError: If a target is unusable, or no usable feature remains.
     """
+    # Drop the features that cannot be used, and collect their names by reason. The targets come first.
     targets = [summary for summary in summaries if summary.target]
     dropped: dict[str, list[str]] = {}
     for name, parties in joint.lacking.items():
@@ -114,6 +117,7 @@ def fit(
         else:
             kept.append(summary)
 
+    # Pool the means and standard deviations over all sites. From here on, the targets come last.
     described = [
         *map(_feature, kept),
         *(_target(summary, task, outcomes, len(targets)) for summary in targets),
@@ -130,6 +134,7 @@ def fit(
         for feature, count, mean, deviation in zip(described, counts, means, deviations, strict=True)
     ]
 
+    # Drop the constant features. Categories that no site has shared count as one more value.
     used = []
     for feature, summary, deviation in zip(fitted, kept, moments.deviation, strict=False):
         varies = (len(feature.words) + summary.others > 1) if feature.words else (deviation > 0)
@@ -159,7 +164,8 @@ def _unusable(column: ColumnSummary, joint: JointColumns) -> str:
         return "empty in every row"
     if column.kinds == ("text",):
         return "" if column.words else "no text that enough rows share"
-    if joint.sites.several and column.gaps and column.people < joint.least:  # Its mean would be theirs.
+    # The column's mean would disclose the values of these few people.
+    if joint.sites.several and column.gaps and column.people < joint.least:
         return f"fewer than {joint.least} people have a value (data.least)"
     return ""
 

@@ -71,6 +71,7 @@ class JointColumns:
                 "data.target: the sites name different numbers of targets; name the same everywhere"
             )
 
+        # Targets are matched by position, and keep the first table's names. Features are matched by key.
         features = [{column_key(name): name for name in names} for _, _, names in tables]
         common: dict[int | str, str] = dict(enumerate(tables[0][1]))
         lacking: dict[str, tuple[str, ...]] = {}
@@ -99,6 +100,8 @@ class JointColumns:
 
     def types(self, own: Described) -> list[ColumnSummary]:
         """Return the common columns' summaries over all tables, without their categories (collective)."""
+        # A row for each column counts the tables with each type, with each date order, with measurements,
+        # with missing values and with withheld values. Its last entry counts people, up to ``least`` a table.
         counts = np.zeros((len(self.common), len(_KINDS) + len(_ORDERS) + 4), np.int64)
         for table in self._aligned(own):
             counts += [
@@ -114,6 +117,7 @@ class JointColumns:
         for (key, name), row in zip(self.common.items(), self.sites.sum(counts).tolist(), strict=True):
             *flags, measured, gaps, others, people = row
             kinds = tuple(kind for kind, count in zip(_KINDS, flags, strict=False) if count)
+            # A date order counts only if all tables have it. The last order is "", for unknown.
             by_order = zip(_ORDERS, flags[len(_KINDS) :], strict=True)
             order = next((order for order, count in by_order if count == self.tables), _ORDERS[-1])
             merged.append(
@@ -132,6 +136,7 @@ class JointColumns:
 
     def with_categories(self, types: Sequence[ColumnSummary], own: Described) -> list[ColumnSummary]:
         """Add the categories and classes that any table shares, in their commonest spelling (collective)."""
+        # Each item is (column, category). A site sends a single spelling of each category.
         first_spelling: dict[tuple[int, str], str] = {}
         word_counts = self.sites.union(
             (index, first_spelling.setdefault((index, normalise_name(word)), word))

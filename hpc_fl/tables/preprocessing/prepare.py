@@ -62,6 +62,7 @@ def _class_numbers(targets: Sequence[RawColumn]) -> list[Int64Array]:
     texts = [target.as_text() for target in targets]
     names = sorted({normalise_name(word) for text in texts for word in text.words})
     numbers = {name: number for number, name in enumerate(names)}
+    # A missing cell has the index -1, which selects the final -1.
     return [
         np.array([*(numbers[normalise_name(word)] for word in text.words), -1])[text.values.astype(np.int64)]
         for text in texts
@@ -179,6 +180,7 @@ class RawSiteTables:
     def with_numbers(self, names: Collection[str]) -> RawSiteTables:
         """Return a copy in which bands such as "<5" are numbers in the columns ``names``."""
         tables = {party: table.with_numbers(names) for party, table in self.tables.items()}
+        # The remarks that the conversion has appended.
         noted = {party: tables[party].remarks[len(table.remarks) :] for party, table in self.tables.items()}
         notes = (*self.notes, *(f"{party}: {line}" for party, lines in noted.items() for line in lines))
         return replace(self, tables=tables, notes=notes)
@@ -216,6 +218,7 @@ class RawSiteTables:
                 raise DataError(f"{party} has no row with a value of {recipe.target.name!r}")
             parties[party] = LocalParty(train, held, recipe.columns)
 
+        # The shared test set has the rows with a target and, if the table shows people, with a person.
         shared = [
             source(table, np.flatnonzero(~table.unlabelled & (people is None or people != UNKNOWN)), people)
             for table, people in zip_longest(self.shared, self.shared_people)
@@ -266,6 +269,7 @@ def fit_preprocessing(
         DataError: If the sites' columns are incompatible, a declaration names a column or a positive value
             that no table has, or no usable feature remains.
     """
+    # Agree on the common columns, and on the names of the outcomes.
     described = tables.describe()
     joint = JointColumns.gather(described, tables.least, tell, sum_up)
     if joint.sites.several:
@@ -285,6 +289,7 @@ def fit_preprocessing(
         summaries = joint.types(described)
     summaries = joint.with_categories(summaries, described)
 
+    # Fit the preprocessing, unless the categories of all sites together are too many for this site's tables.
     training = tables.training_tables()
     rows = max((len(table.target.values) for table in (*tables.tables.values(), *tables.shared)), default=0)
     for summary in summaries:
@@ -293,6 +298,7 @@ def fit_preprocessing(
     recipe = fit(summaries, joint, [*training.values()], tables.task, outcomes).for_site(tables.rules)
     tables = replace(tables, shared=[*map(recipe.as_fitted, tables.shared)])
 
+    # Make the samples and check them. The other sites learn only which columns have warnings.
     data, findings = tables._checked_samples(recipe)
     for party, finding in compare_tables(training, described, recipe, joint.sites, targets=outcomes.alike):
         findings[party].append(finding)

@@ -74,7 +74,9 @@ class Feature:
         """The names of the model inputs that this column is encoded as."""
         if self.kind == "text":
             return [f"{self.name} is {word}" for word in self.words]
-        return [self.name, *([f"{self.name} is missing"] if self.gaps else [])]
+        if self.gaps:
+            return [self.name, f"{self.name} is missing"]
+        return [self.name]
 
     def of(self, raw: RawColumn) -> Array:
         """Encode a raw column as a float32 array of shape ``(n, len(self.columns))``."""
@@ -105,6 +107,7 @@ class Feature:
         raw = raw.as_text()
         normalise = category_normaliser(self.words)
         known = {normalise(word): index for index, word in enumerate(self.words)}
+        # A missing cell has the index -1, which selects the final -1.
         indices = np.array([*(known.get(normalise(word), -1) for word in raw.words), -1])
         cell_codes: Array = indices[raw.values.astype(np.int64)]
         return cell_codes
@@ -166,6 +169,7 @@ class Preprocessor:
         """
         with_rules = replace(self, rules=rules)
         words = self.target.words
+        # Whether the class names come from a declared positive outcome, of one site or of several.
         declared = len(words) == 2 and (words[0] == f"not {words[1]}" or words == GENERIC_OUTCOMES)
         if with_rules.has_positive and not (declared or are_outcomes(words)):
             raise DataError(

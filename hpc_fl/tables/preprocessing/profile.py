@@ -74,7 +74,7 @@ class Moments:
         table_sums = (np.stack([profile.count, profile.count * profile.mean]) for profile in profiles)
         site_sums = sum(table_sums, np.zeros((2, columns)))
         count, total = sum_up(site_sums)
-        count = np.maximum(np.rint(count), 1)
+        count = np.maximum(np.rint(count), 1)  # The counts were summed as floats, and are divisors.
         mean = total / count
         squares = sum_up(sum((profile.squares_about(mean) for profile in profiles), np.zeros(columns)))
         deviation = np.sqrt(squares / count)
@@ -85,6 +85,8 @@ class Moments:
         count = self.count - own.count
         divisor = np.maximum(count, 1)
         mean = self.mean + own.count * (self.mean - own.mean) / divisor
+        # Subtract this table's squares from those of all tables, and move their centre to the new mean. What
+        # remains below 1e-9 of the total is rounding error.
         total = self.count * self.deviation**2
         squares = total - own.squares_about(self.mean) - count * (mean - self.mean) ** 2
         return Moments(count, mean, np.sqrt(np.where(squares > 1e-9 * total, squares, 0.0) / divisor))
@@ -96,7 +98,9 @@ def _statistics(block: Floats) -> list[NDArray[Any]]:
     count = (~np.isnan(block)).sum(1)
     low = block[:, 0]
     high = block[np.arange(len(block)), count - 1]
+    # A constant column gets its exact value, so that its squares are exactly 0.
     mean = np.where(low == high, low, np.nansum(block, 1) / np.maximum(count, 1))
     squares = np.nansum((block - mean[:, None]) ** 2, 1)
     distinct = (block[:, 1:] > block[:, :-1]).sum(1) + (count > 0)
-    return [count, mean, squares, low, high, distinct, ~(block > np.floor(block)).any(1)]
+    whole = ~(block > np.floor(block)).any(1)
+    return [count, mean, squares, low, high, distinct, whole]

@@ -111,11 +111,13 @@ def compare_tables(
     profiles = {party: table.profile(recipe.features, targets=targets) for party, table in tables.items()}
     findings = [*shifted_codes([column.name for column in columns], profiles, sites)]
 
+    # The categories of all text columns share one vector, in which each column begins at its start.
     texts = [index for index, column in enumerate(columns) if column.words]
     starts = [0, *accumulate(len(columns[index].words) for index in texts)]
     counts_by_party = {
         party: _category_rows(tables[party], described[party], recipe, texts) for party in tables
     }
+    # For each category: its rows, and the number of tables that share it.
     totals = np.zeros((2, starts[-1]), np.int64)
     for counts in counts_by_party.values():
         totals += [counts.clip(0), counts > 0]
@@ -133,7 +135,11 @@ def compare_tables(
 def _category_rows(
     table: TrainingTable, described: Sequence[ColumnSummary], recipe: Preprocessor, texts: Sequence[int]
 ) -> NDArray[np.int64]:
-    """Return ``own`` of :func:`unlike_categories` for the columns ``texts``, concatenated."""
+    """Return an entry for each category of the columns whose indices are ``texts``, concatenated.
+
+    The entry is the number of training rows if this table has shared the category's name, 0 if the table has
+    the category but has withheld its name, and -1 if the table lacks it.
+    """
     shared = {column_key(summary.name): summary.words for summary in described}
     encodings = (*recipe.features, *recipe.targets)
     columns = table.columns(recipe.features)
@@ -145,6 +151,7 @@ def _category_rows(
         # An unknown word has the code -1, for which ``named`` has a spare last entry.
         named = np.zeros(len(feature.words) + 1, bool)
         named[feature.codes(RawColumn(column.name, "text", np.arange(float(len(words))), words))] = True
+        # Adding 1 moves the code -1 into a first bin, which is then dropped.
         codes = feature.codes(column)
         counts = np.bincount(codes[table.rows] + 1, minlength=len(named))[1:]
         if index >= len(recipe.features):  # Class counts are not shared here.

@@ -35,6 +35,7 @@ _GROUPED: Final = re.compile(r"[1-9]\d{0,2}([.,])\d{3}(\1\d{3})*")
 
 
 def _number_pattern(decimal: str) -> re.Pattern[str]:
+    """Return the pattern of a number with this decimal mark, an optional thousands separator and a unit."""
     other = "." if decimal == "," else ","
     whole = rf"(?:\d{{1,3}}(?P<group>[ '\u2019{other}])\d{{3}}(?:(?P=group)\d{{3}})*|\d+)"
     fraction = rf"{re.escape(decimal)}\d*"
@@ -71,10 +72,13 @@ def decimal_mark(cell: str, *, legacy: bool = False) -> tuple[str, bool]:
     if not signs:
         return "", False
 
+    # Groups of three digits. A repeated sign, or a comma in dollars and the like, separates thousands, so the
+    # other sign is the decimal mark. A single sign could be either.
     if _GROUPED.fullmatch(digits) and not exponent:
         grouped = len(signs) > 1 or (signs == "," and currency in _WITH_DECIMAL_POINT)
         other_sign = "," if signs[0] == "." else "."
         return (other_sign, True) if grouped else (signs, False)
+    # Otherwise the last sign is the decimal mark, provided that it occurs only once.
     return (signs[-1], True) if signs.count(signs[-1]) == 1 else ("", False)
 
 
@@ -86,6 +90,7 @@ def parse_numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]
         read.
     """
     cleaned = [_clean(word).translate(_MINUS) for word in words]
+    # A column of yes and no in one language, possibly mixed with 0 and 1.
     answers = {word.casefold() for word in cleaned}
     for pair in (*_BOOLEAN_WORDS, *_BOOLEAN_LETTERS):
         if (
@@ -96,6 +101,7 @@ def parse_numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]
             value = {pair[0]: 0.0, pair[1]: 1.0, "0": 0.0, "1": 1.0}
             return [value[word.casefold()] for word in cleaned], f"{pair[1]} as 1"
 
+    # The first number sets the column's unit, and a cell with another unit becomes NaN.
     matches = [_NUMBERS[decimal].fullmatch(word) for word in cleaned]
     unit = next((match["unit"] for match in matches if match), None)
     divisor = 100.0 if unit == "%" else 1.0

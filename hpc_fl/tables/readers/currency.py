@@ -44,6 +44,7 @@ def split_currency(cell: str) -> tuple[str, str]:
         if rest == "-":  # zero in Excel's accounting format
             return "0", currency
     elif ("(" in cell or cell.endswith("-")) and ("." in cell or "," in cell):
+        # A negative amount without a currency, such as (5.00) or 5.00-.
         currency = ""
         rest = cell.strip()
     else:

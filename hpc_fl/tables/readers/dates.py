@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from hpc_fl.tables.readers.raw import DateOrder
 
 _NUMERIC: Final = re.compile(r"(\d{1,4})([-./])(\d{1,2})\2(\d{1,4})(?:[ T](?P<time>\d{1,2}:\d{2}.*))?")
+"""A date in digits. The groups 1, 3 and 4 are its numbers, and group 2 is the separator."""
 _DAY: Final = r"(?P<day>\d{1,2})(?:st|nd|rd|th)?"
 _MONTH: Final = r"(?P<month>[^\W\d_]{3,10})"
 _WEEKDAY: Final = r"(?:[^\W\d_]{2,10}, )?"
@@ -25,6 +26,7 @@ _LEGACY_NAMED: Final = re.compile(
     r"(?P<day>\d{1,2})[-. ]+(?P<month>[A-Za-z]{3})[a-z]*[-. ,]+(?P<year>\d{4})",
 )
 _CLOCK: Final = re.compile(r"(\d+):(\d\d)(?::(\d\d))?(?:[.,]\d+)? ?([ap]m)?", re.IGNORECASE)
+"""A time of day, with groups for the hours, the minutes, the seconds, and am or pm."""
 _MONTH_NAMES: Final = (
     "jan january januar januari janv janvier jän jänner ene enero gen gennaio",
     "feb february februar februari fév févr février febrero febbraio",
@@ -112,7 +114,7 @@ def parse_numeric_dates(words: Sequence[str], order: DateOrder, *, legacy: bool 
     """
     matches = {word: match for word in words if (match := _NUMERIC.fullmatch(word))}
     order = _infer_order([match for match in matches.values() if len(match[1]) != 4], order)
-    groups = {"ymd": (1, 3, 4), "dmy": (4, 3, 1), "mdy": (4, 1, 3)}
+    groups = {"ymd": (1, 3, 4), "dmy": (4, 3, 1), "mdy": (4, 1, 3)}  # of the year, the month and the day
 
     def days(match: re.Match[str]) -> float:
         cell_order = "ymd" if len(match[1]) == 4 else order

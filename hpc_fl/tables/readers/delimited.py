@@ -97,6 +97,7 @@ def _read(
     nbytes, lines, _ = text.extent
     if not form.sample:
         raise DataError(f"{path} has no rows")
+    # An upper bound on the rows: each takes a line, and at least one byte for each column.
     rows = min(lines - form.start, nbytes // len(form.names))
     require_cells(path, rows, len(chosen), nbytes * len(chosen) / len(form.names))
 
@@ -109,6 +110,7 @@ def _read(
         mark, remarks = infer(_data_rows(text, form))
         if mark == ",":
             content = _parse(text, form, chosen, mark, text_columns)
+    # Fewer rows than lines may mean that an open quote has swallowed some.
     if text.quotes and form.start + len(content) < lines:
         remarks += _swallowed_rows(text, form)
 
@@ -122,6 +124,7 @@ def _read(
         ids = read_identifiers(path, form.names[column], cells, selection.id_codes[column], rounded=rounded)
 
     def place(row: int, column: int) -> tuple[str, str]:
+        """Return where a cell is and its text, for an error message. This reads the file again."""
         line, cells = next(islice(_data_rows(text, form), row, None), (lines, []))
         return f"line {line}", "".join(cells[column : column + 1])
 
@@ -148,7 +151,7 @@ def _infer_decimal(
     Each column whose cells are unambiguous has its mark stored in ``proven``. Raise DataError if the mark
     could also be a thousands separator.
     """
-    ambiguous: dict[int, tuple[int, str]] = {}
+    ambiguous: dict[int, tuple[int, str]] = {}  # The first (line, cell) such as 1.234 of each column.
     for line, row in rows:
         for column in selection.chosen:
             if column in proven or column >= len(row):
@@ -166,6 +169,8 @@ def _infer_decimal(
     signs = set(proven.values())
     mark = next(iter(proven.values()), "")
     unclear = [example for column, example in ambiguous.items() if column not in proven]
+    # Ambiguous columns follow the others if these agree. Otherwise only a point in a comma-separated file is
+    # safe to take for a decimal mark.
     if unclear and len(signs) != 1:
         line, cell = unclear[0]
         if form.mark != "," or "," in cell:
@@ -246,6 +251,7 @@ def _parse(
                 csv.ParseOptions(
                     delimiter=form.mark,
                     newlines_in_values=text.quotes,
+                    # pyarrow calls this for a row with another number of cells.
                     invalid_row_handler=lambda row: (
                         "skip" if is_blank_or_comment(row.text.split(form.mark), 0) else "error"
                     ),
@@ -271,7 +277,8 @@ def _parse(
 def _block_size(extent: Extent) -> int:
     """Return a block size in bytes that holds the longest row, and many rows of a wide table."""
     rows = _BLOCK_ROWS * extent.nbytes // max(1, extent.lines)
-    longest = 2 * (extent.longest + MAX_CELL_BYTES)  # A cell may go on over several lines.
+    longest = 2 * (extent.longest + MAX_CELL_BYTES)  # A cell may span several lines.
+    # _Utf8Stream reads one character for every four bytes that pyarrow asks for.
     return 4 * min(max(rows, longest), _MAX_BLOCK_CHARACTERS)
 
 
@@ -286,6 +293,7 @@ def _filled_rows(
     if not all(column.null_count for column in content.columns):
         return None
     empty = blank(content)
+    # A row that is empty in the chosen columns may have cells in the others.
     others = sorted({*range(len(form.names))} - {*chosen})
     if others and empty.any():
         require_cells(text.path, len(content), len(form.names))

@@ -58,6 +58,7 @@ def is_data(row: Cells, below: Sequence[Cells], target: str) -> bool:
 
     A file of "y" and "n" without a header has such a row for the default target "y".
     """
+    # The name must occur again below, in its column, and the row must have numbers wherever the others do.
     key = column_key(target)
     first_match = [place for place, cell in enumerate(row) if column_key(cell) == key][:1]
     others = [other for other in below[:_ROWS] if len(other) == len(row)]

@@ -43,6 +43,7 @@ def read_identifiers(
     if pa.types.is_floating(cells.type):  # pandas stores integers as floats if some are missing
         values = cells.to_numpy()
         finite = values[np.isfinite(values)]
+        # Above 2 ** (mantissa bits + 1), a float no longer holds every integer.
         rounded = rounded or bool((np.abs(finite) > 2.0 ** (np.finfo(values.dtype).nmant + 1)).any())
         cells = cells.cast("float64")
         cells = compute.if_else(compute.is_finite(cells), cells, None)
@@ -51,6 +52,7 @@ def read_identifiers(
 
     words, places = distinct_text(cells)
     abbreviated = (match for word in words if (match := _ROUNDED.fullmatch(word)))
+    # Digits are lost if the exponent exceeds the number of decimals that are written.
     if rounded or any(int(match[2]) > len(match[1]) for match in abbreviated):
         raise DataError(
             f"{path}, column {name!r}: long identifiers are stored as numbers and have lost their last "

@@ -23,6 +23,7 @@ _SAMPLE_CHARACTERS: Final = 1 << 18
 _MIN_LINES: Final = 10
 _BLANK: Final = " \t\"'\x1a"
 Row = tuple[int, list[str]]
+"""A row's line number, from 1, and its cells."""
 
 
 @dataclass(frozen=True)
@@ -119,6 +120,7 @@ def _without_header(
     below = [row for _, row in body[1:]]
     width = Counter(len(row) for _, row in body).most_common(1)[0][0]
     has_header = is_header(first, below, names, codes_by_column(text.path, names, options))
+    # Cells beyond the declared names must be empty, as after a trailing delimiter.
     fits = width >= len(names) and all(is_blank(row[len(names) :]) for _, row in body if len(row) == width)
     if fits and not has_header:
         return (*names, *[""] * (width - len(names))), body
@@ -139,6 +141,7 @@ def _detect_delimiter(text: TextFile, lines: int) -> str:
     """Return the delimiter that gives the most rows an equal width, preferring more columns in a tie."""
 
     def regular(mark: str) -> tuple[int, int]:
+        """Return (number of rows, width) for the most common width under this delimiter."""
         widths = Counter(len(row) for _, row in text.rows(mark, lines) if len(row) > 1)
         return max(((rows, width) for width, rows in widths.items()), default=(0, 0))
 
@@ -153,10 +156,11 @@ def _header_index(rows: Sequence[Row], target: str) -> int:
             return place
     filled = [sum(map(bool, row)) for _, row in rows]
     widest = max(filled)
-    return next(place for place, cells in enumerate(filled) if cells >= widest - 1)
+    return next(place for place, cells in enumerate(filled) if cells >= widest - 1)  # One name may be empty.
 
 
 def _has_numbers(row: Sequence[str]) -> bool:
+    """Return whether any cell begins with a digit, possibly after a sign or a decimal mark."""
     return any(cell.strip(_BLANK)[:2].lstrip("+-.,")[:1].isdigit() for cell in row)
 
 

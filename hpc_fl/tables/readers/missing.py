@@ -105,6 +105,7 @@ class DeclaredCodes:
             coded = np.zeros(len(column), bool)
             for word in self.words:
                 with suppress(pa.ArrowException):  # a code of another type matches no cell
+                    # The codes are stored in lower case, and a time stamp is written with T and Z.
                     code = pa.scalar(word.upper()).cast(column.type)
                     coded |= compute.equal(column, code).fill_null(False).to_numpy()
         else:

@@ -65,16 +65,17 @@ def open_parquet(
         kept = [
             index for index in selection.chosen if names[index] or not pa.types.is_nested(schema[index].type)
         ]
-        if names[selection.chosen[-1]]:
+        if names[selection.chosen[-1]]:  # The target comes last, and must not be dropped.
             selection = replace(selection, chosen=kept)
 
-        wanted = sorted({*selection.chosen, *([] if selection.id is None else [selection.id])})
+        id_columns = [] if selection.id is None else [selection.id]
+        wanted = sorted({*selection.chosen, *id_columns})
         cells = dict(zip(wanted, _read_columns(path, metadata, schema, wanted), strict=True))
         ids = None
         if (id_ := selection.id) is not None:
             ids = read_identifiers(path, names[id_], cells[id_], selection.id_codes[id_])
     except (pa.ArrowException, OSError, UnicodeError) as error:
-        if isinstance(error, MemoryError):
+        if isinstance(error, MemoryError):  # Arrow's own is an ArrowException too.
             raise
         why = " ".join(str(error).split())
         raise DataError(f"{path} cannot be read as Parquet ({why}): write it again") from error
@@ -131,6 +132,7 @@ def _read_columns(path: Path, metadata: Any, schema: pa.Schema, wanted: Sequence
     if not len(table):
         raise DataError(f"{path} has no rows")
 
+    # Check the size that the text will have once its dictionaries are expanded.
     chunks = [chunk for column in table.columns if _has_text_dictionary(column) for chunk in column.chunks]
     lengths = (compute.binary_length(chunk.dictionary).take(chunk.indices) for chunk in chunks)
     text_bytes = sum(compute.sum(cell_lengths).as_py() or 0 for cell_lengths in lengths)

@@ -55,6 +55,7 @@ class _Header:
 
     def index(self, name: str) -> int:
         """Return the column ``name``: an exact match, or else the only match after normalisation."""
+        # ``str`` leaves the names as they are.
         for key in (str, normalise_name, column_key):
             columns = self.matches(name, key)
             if len(columns) > 1:

@@ -78,6 +78,8 @@ def _ods_ranges(path: str, sheet: str) -> list[Range]:
 
 
 def _spans(table: ElementTree.Element) -> Iterable[Range]:
+    """Yield the merged ranges of an OpenDocument table, in which one element may stand for repeated ones."""
+
     def count(element: ElementTree.Element, what: str) -> int:
         return int(element.get(f"{_ODS}number-{what}", 1))
 
@@ -127,6 +129,7 @@ def main(path: str, nbytes: int, seconds: int, cells: int, fill_merged: int) -> 
         for name in book.sheet_names:
             print(json.dumps({"reading": name}), flush=True)
             sheet = book.get_sheet_by_name(name)
+            # ``end`` is the (row, column) of the last cell, and all cells up to it would be allocated.
             if sheet.end is not None and (sheet.end[0] + 1) * (sheet.end[1] + 1) > cells:
                 raise MemoryError
             if rows := sheet.to_python(skip_empty_area=False):

@@ -136,6 +136,9 @@ class Columns:
                     notes.append(f"{self.name(column)} {reason}")
                 continue
             values, remarks = self._values(column)
+
+            # A column that looks like row numbers gets a note. It is dropped only if its name agrees, no
+            # value repeats, and it is not the only feature.
             numbered = len(others) > 1 and is_id_name(self._header_name(column))
             if not self.asked and (id_evidence := describe_id_values(values, numbered)):
                 no_feature = numbered and id_evidence != REPEATS
@@ -154,6 +157,7 @@ class Columns:
         x = x[:, : len(names)]
         self.refuse_totals([*x.T, y])
 
+        # For these columns the cells have decided whether they are features, which matters for privacy.
         guessed = not self.asked and any(
             not name or is_id_name(name) for name in map(self._header_name, others)
         )
@@ -195,6 +199,8 @@ class Columns:
             names_rows = is_text(content) and is_id_name(name) and len(content) >= _MIN_ROWS
             names_rows = names_rows and len(content.unique()) == len(content)
             return "has another text in each row and is no feature" if names_rows else ""
+
+        # A column without a name holds the rows' names, unless it has fractional numbers.
         if is_text(content):
             first = content[0].as_py() or ""
             last = content[-1].as_py() or ""
@@ -218,7 +224,7 @@ class Columns:
             values = np.array(parsed)[places]
             notes = self.notes(column, remark or amounts.remark, amounts.warning)
         elif types.is_temporal(content.type):
-            values = np.full(len(content), np.nan)
+            values = np.full(len(content), np.nan)  # Dates are no numbers, and are reported below.
         else:
             values = content.cast("float64", safe=False).to_numpy()
         with np.errstate(over="ignore"):
@@ -235,6 +241,7 @@ class Columns:
         """Raise DataError if the last row of numeric ``columns`` holds the sums of the rows above it."""
         if len(self.content) < _MIN_ROWS:
             return
+        # Every column must add up. As zeros do so by chance, two sums must also exceed all their terms.
         larger = 0
         for column in map(np.nan_to_num, columns):
             with np.errstate(over="ignore", invalid="ignore"):

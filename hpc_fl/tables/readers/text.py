@@ -90,6 +90,7 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
     while block := file.read(_BLOCK):
         # The first and the last line ending in the block. Lines between them are shorter than a block.
         ends = [place for end in b"\n\r" for place in (block.find(end), block.rfind(end)) if place >= 0]
+        # The line that began at ``line_start`` reaches the block's first line ending, or goes past the block.
         longest = max(longest, nbytes + min(ends, default=len(block)) - line_start)
         if longest > MAX_LINE_BYTES:
             raise DataError(
@@ -102,6 +103,7 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
         feeds += block.count(b"\n")
         returns += block.count(b"\r")
 
+    # Lines may end with a line feed, a carriage return, or both.
     lines = max(feeds, returns)
     if line_start < nbytes:  # The last line has no line ending.
         lines += 1

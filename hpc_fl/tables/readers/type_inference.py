@@ -74,12 +74,15 @@ class UntypedColumn:
         return LEGACY_SPELLINGS if self.legacy else SPELLINGS
 
     def _parse(self, known: KnownType | None) -> RawColumn:
+        """Try the column as numbers, then as dates, and else as text, as far as ``known`` leaves a choice."""
         kind = None if known is None else known.kind
         missing = self._missing.in_numbers
+        # ``present`` holds the distinct cells that are not missing values.
         present = [word for word in self.words if word.casefold() not in missing]
         if kind == "text" or (kind is None and not present and self.is_target):
             return self._text()
         if not self.legacy:
+            # REDCap's codes count as missing, unless a column of unknown type has nothing else.
             answers = [word for word in present if word.casefold() not in REDCAP]
             if answers or kind:
                 present = answers
@@ -129,6 +132,7 @@ class UntypedColumn:
         unparsed = filled & np.isnan(values)
         count = unparsed.sum()
         word = self._first(unparsed)
+        # A feature may have a few cells that are no numbers, and a column that must be numeric any number.
         if not count or (not self.is_target and count <= _MAX_UNPARSED * filled.sum()) or required:
             if count:
                 remarks.append(f"{count} cells without a number, as {word!r}, count as missing")
@@ -157,6 +161,8 @@ class UntypedColumn:
         if len(present) > _MAX_CODES:
             return False
 
+        # Among a few values, bands are categories if reading them as numbers would lose something: a band has
+        # no number, or different cells such as "<65" and ">=65" have the same one.
         by_word = np.full(len(self.words), np.nan)
         by_word[self.places] = values
         signs: dict[float, set[str]] = {}
@@ -168,7 +174,10 @@ class UntypedColumn:
         return loses_some and 2 * len(present) <= self._filled(present).sum()
 
     def _parse_numbers(self, present: Sequence[str]) -> tuple[list[float], list[str], str]:
-        """Return the values of cells without their limits, currencies and units, remarks, and a warning."""
+        """Parse cells without their comparison signs, their currencies, and the unit if all share one.
+
+        Return the values, the remarks, and a warning. The first remark is that of :func:`parse_numbers`.
+        """
         limit = _LEGACY_LIMIT if self.legacy else _LIMIT
         amounts = Amounts(present) if self.legacy else strip_currencies(present)
         units = {match["unit"] for word in amounts.words if (match := _UNIT.fullmatch(word))} - {"e", "E"}
@@ -210,6 +219,7 @@ class UntypedColumn:
             return None
         example = self._first(unparsed)
         remark = f"{count} cells without a date, as {example!r}, count as missing" if count else ""
+        # Dates with the names of months show no order of day and month.
         order = "" if named.days and not numeric else dates.order
         return RawColumn(self.name, "date", values, order=order, remark=remark, warning=named.warning)
 
@@ -232,6 +242,7 @@ class UntypedColumn:
             -1 if (key := word.casefold()) in missing_words else code_of.setdefault(key, len(code_of))
             for word in present
         ]
+        # In reverse, so that the first spelling overwrites the later ones.
         spelled = {word.casefold(): word for word in reversed(present)}
         values = np.array(codes, np.float64)[self.places]
         return RawColumn(self.name, "text", values, tuple(spelled[word] for word in code_of))

@@ -81,6 +81,7 @@ def open_targets(
     table = open_table(path, first, features, decimal, known, blank_rows=bool(others), options=options)
     if not others:
         return table
+    # Each further target is read in a pass of its own. Blank rows are kept, so that all passes line up.
     without_ids = replace(options, id_column=None)
     more = tuple(
         open_table(path, name, (first,), decimal, known, blank_rows=True, options=without_ids).target
@@ -166,6 +167,7 @@ def _to_raw_column(
         missing = columns.selection.id_codes[place]
         return read_identifiers(columns.path, name, written, missing, rounded=place in columns.rounded)
 
+    # Dates and numbers that Arrow has typed are returned at once. All else becomes text, to be inferred.
     content = columns.cells(column)
     if declared is not None and declared.kind == "text" and not is_text(content):
         with suppress(ArrowInvalid):  # pandas stores integers as floats if some are missing

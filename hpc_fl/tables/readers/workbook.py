@@ -97,9 +97,11 @@ def _convert(path: Path, fill_merged: bool) -> list[Sheet]:
     cells = min(max(MAX_SPARSE_CELLS, size), MAX_SHEET_CELLS)
     seconds = 20 + size // 1_000_000
     limits = map(str, (nbytes, seconds, cells, int(fill_merged)))
+    # -P keeps the script's folder, whose modules could shadow others, out of the child's path.
     command = [sys.executable, "-P", str(_CONVERTER), str(path), *limits]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
 
+    # A killed child may leave half a line. Of repeated keys, such as the sheet being read, the last counts.
     *complete_lines, _ = done.stdout.split(b"\n")
     report = {key: value for line in complete_lines for key, value in json.loads(line).items()}
     if "sheets" in report:
