@@ -217,8 +217,7 @@ class VerticalRounds(Rounds):
         gradients = torch.empty_like(activations)
 
         if sums is not None:
-            # Only the label owner has the sum. The towers' seeds use the party ids, so the top takes the
-            # next.
+            # Only the label owner has the sum. Its top takes the seed after those of the parties' towers.
             seed_generators(key(stream, self.parties), [self.model.device])
             outputs = self._top_outputs(sums.requires_grad_())
             top_loss = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])

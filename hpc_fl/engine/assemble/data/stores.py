@@ -175,8 +175,7 @@ class Stores:
             return _Access.COLLATED
         if (asked := self.loader.options.on_demand) is not None:
             return _Access.ON_DEMAND if asked else _Access.IN_MEMORY
-        # The bytes that all ranks of this machine would load. Of a common data set, each loads only its
-        # share.
+        # The bytes that this machine's ranks would load. Of a common data set, each loads only its share.
         on_host = sum(map(mapped_bytes, sources)) * self._transport.local_size
         if not self._config.data.local:
             on_host //= self._transport.size

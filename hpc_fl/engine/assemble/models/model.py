@@ -302,8 +302,7 @@ def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> F
     flat = built.flatten(config)
     tensors = [flat.values, *flat.frozen().values()]
     for tensor, value in zip(tensors, _values_of_rank_zero(tensors, transport), strict=True):
-        # A value that was not sent is the tensor itself. The flat buffer has views, so it is written in
-        # place.
+        # A value that was not sent is the tensor itself. The flat buffer has views, and must stay in place.
         if value is not tensor and tensor is flat.values:
             tensor.copy_(value)
         elif value is not tensor:
