@@ -123,6 +123,17 @@ def gather_counts(send: Buffer, recv: Buffer, counts: Counts | None, rank: int, 
     return counts
 
 
+def gather_target(send: Buffer, recv: Buffer | None, root: int, rank: int, size: int) -> Buffer | None:
+    """Validate a gather to `root`, and return the receive buffer on the root and None on the other ranks."""
+    check_rank(root, size, "root")
+    if rank != root:
+        return None
+    if recv is None:
+        raise TransportError("gather: the root must pass a receive buffer")
+    gather_counts(send, recv, None, rank, size)
+    return recv
+
+
 def check_alltoall(send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts, size: int) -> None:
     """Raise TransportError unless these buffers and counts are valid for an alltoallv."""
     check_same_dtype(send, recv)

@@ -17,6 +17,7 @@ from hpc_fl.comm.buffers import (
     elements,
     equal_parts,
     gather_counts,
+    gather_target,
     is_device_buffer,
 )
 from hpc_fl.comm.launch.liveness import let_mpirun_read
@@ -257,18 +258,13 @@ class MpiTransport(Transport):
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        check_rank(root, self.size, "root")
+        recv = gather_target(send, recv, root, self.rank, self.size)
         source = self._moved(send)
         n = elements(send)
 
         # Only the root has a receive buffer. MPI takes the count that arrives from each rank, not the total.
         target = None
-        if self.rank != root:
-            recv = None
-        elif recv is None:
-            raise TransportError("gather: the root must pass a receive buffer")
-        else:
-            gather_counts(send, recv, None, self.rank, self.size)
+        if recv is not None:
             memory, datatype = self._moved(recv, written=True)
             target = memory, n, datatype
 

@@ -141,13 +141,8 @@ class InProcessTransport(Transport):
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        buffers.check_rank(root, self.size, "root")
-        whole = None
-        if self.rank == root:
-            if recv is None:
-                raise TransportError("gather: the root must pass a receive buffer")
-            buffers.gather_counts(send, recv, None, self.rank, self.size)
-            whole = buffers.host_array(recv, written=True)
+        recv = buffers.gather_target(send, recv, root, self.rank, self.size)
+        whole = None if recv is None else buffers.host_array(recv, written=True)
 
         local_part = buffers.host_array(send).reshape(-1).copy()
         parts = self._allgather_objects(f"gather to {root}", local_part if whole is None else local_part[:0])

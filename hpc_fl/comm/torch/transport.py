@@ -193,13 +193,8 @@ class TorchTransport(Transport):
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        buffers.check_rank(root, self.size, "root")
-        out = None
-        if self.rank == root:
-            if recv is None:
-                raise TransportError("gather: the root must pass a receive buffer")
-            buffers.gather_counts(send, recv, None, self.rank, self.size)
-            out = _flat(recv, written=True)
+        recv = buffers.gather_target(send, recv, root, self.rank, self.size)
+        out = None if recv is None else _flat(recv, written=True)
         self._group.start_gather(f"gather to rank {root}", _flat(send), out, root).wait()
 
     @stages_device_buffers
