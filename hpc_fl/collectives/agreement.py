@@ -46,6 +46,7 @@ class CallSignature:
 
     def digest(self, round_: int, note: bytes) -> int:
         """Return a 64-bit hash of the properties, the round and the note."""
+        # The multiplier is odd, so different rounds never give the same sum modulo 2^64.
         return (self._digest + round_ * _ROUND_MULTIPLIER + (_digest(note) if note else 0)) % _DIGEST_MODULUS
 
 
@@ -82,7 +83,7 @@ def handshake(
         number: This rank's value to gather, usually its weight.
         note: This rank's bytes to gather.
         round_: The call's number, which must match too.
-        mark: This rank's number from 0 to 3, which costs no byte.
+        mark: This rank's number from 0 to 3, which may differ between ranks. It is sent inside the hash.
         gather: Replaces the transport's allgather.
 
     Raises:
@@ -102,6 +103,7 @@ def handshake(
     except TransportTimeout as error:
         raise name_absent_ranks(transport, error) from error
 
+    # The fields alternate: rank 0's marked digest, rank 0's number, rank 1's marked digest, and so on.
     fields = struct.unpack("<" + "Qd" * transport.size, all_records.data)
     marked_digests = set(fields[::2])
     numbers = fields[1::2]
@@ -146,6 +148,7 @@ def _roll_call(transport: Transport) -> str:
     ping = np.zeros(1, np.uint8)
     answers = {rank: np.empty(1, np.uint8) for rank in others}
     try:
+        # Only a rank that has timed out in this collective sends a ping too, so the silent ranks are absent.
         sends = [transport.isend(ping, rank, _ROLL_CALL_TAG) for rank in others]
         waiting = {
             rank: transport.irecv(answer, rank, _ROLL_CALL_TAG, "no") for rank, answer in answers.items()

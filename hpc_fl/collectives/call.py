@@ -64,11 +64,12 @@ class Checks:
         failures = torch.zeros((), dtype=torch.float32, device=device)
         for flag_device in {flag.device for flag in self.flags}:
             is_set = torch.cat([flag for flag in self.flags if flag.device == flag_device]).any()
+            # A flag on the host is added as a Python number, which needs no copy to the GPU.
             failures += bool(is_set) if is_set.is_cpu else is_set.to(device)
         return failures
 
     def failed(self) -> bool:
-        """Return whether any flag is set, which waits for the GPUs. Other ranks may find otherwise."""
+        """Return whether any flag is set, which waits for the GPUs. The result may differ between ranks."""
         self.wait()
         return bool(self.flags and self.flag(self.flags[0].device))
 

@@ -117,6 +117,7 @@ def _all(world: ClusterModel) -> Link:
 
 def _pairs(world: ClusterModel) -> Link:
     """Return the effective link of recursive doubling, whose first partners are on the same node."""
+    # Of the log2(ranks) steps, the last log2(nodes) leave the node.
     return _mixed(world, math.log2(world.nodes) / math.log2(max(2, world.ranks)))
 
 
@@ -124,6 +125,7 @@ def _mixed(world: ClusterModel, far: float) -> Link:
     """Return a rank's effective link when the fraction ``far`` of all bytes goes to other nodes."""
     near = world.near or world.link
     far = min(1.0, max(0.0, far))
+    # All ranks of a node share its link, so each gets 1 / per_node of that bandwidth.
     seconds_per_byte = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
     latency = far * world.link.latency + (1 - far) * near.latency
     return Link(latency, 1 / seconds_per_byte if seconds_per_byte else math.inf)

@@ -1,4 +1,9 @@
-"""The base class of compressed reductions: handshake, error feedback and the ordering of calls."""
+"""The base class of compressed reductions: handshake, error feedback and the ordering of calls.
+
+A reduction runs in *phases*: it is a generator that yields while its messages are in flight. A rank's *share*
+is its factor in the weighted sum. An *optimistic* call does not wait to learn whether all buffers are finite.
+Its caller checks that later, and undoes the call with :meth:`Compressed.savepoint` if one was not.
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
@@ -119,6 +124,7 @@ class Compressed(Reduction):
     def _handshake(
         self, signature: CallSignature, weight: float, note: bytes, number: int, placement: Placement
     ) -> Agreement:
+        """Check that all ranks make the same call, and gather their weights, notes and placements."""
         agreement = handshake(self._transport, signature, weight, note, number, mark=placement)
         self._charge_headers(agreement.nbytes)
         return agreement
@@ -134,6 +140,7 @@ class Compressed(Reduction):
     def run_phases(self, buffer: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Return :meth:`run` in phases."""
         array = as_array(buffer)
+        # x is a tensor on the buffer's memory, outside autograd. Each phase runs with its GPU current.
         x = buffer if type(buffer) is Tensor and not buffer.requires_grad else as_tensor(array)
         return within(partial(on_device, x), self._run(x, call))
 
@@ -146,11 +153,13 @@ class Compressed(Reduction):
         return None
 
     def _run(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        """Begin the residual's call, and reduce ``x``. Return the excluded ranks."""
         if self._residual is not None:
             self._residual.begin(x)
+            # The new residual will lie in x, so deliver must copy it out before it writes the result there.
             self._writes = [self._residual.store] if self._in_place else []
         outcome = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
-        if isinstance(outcome, tuple):
+        if isinstance(outcome, tuple):  # A reduction without phases has finished already.
             return outcome
         return (yield from outcome)
 
@@ -183,6 +192,7 @@ class Compressed(Reduction):
                 "mean": self.mean,
                 "feedback": self.feedback,
             }
+            # Only the latest kind of buffer is cached.
             self._signatures = {kind: CallSignature(settings | _described(buffer))}
         return self._signatures[kind]
 
@@ -202,7 +212,7 @@ class Compressed(Reduction):
         self._gather_flags(np.array([not finite], np.uint8), flags)
         if finite and commit and self._residual is not None:
             self._residual.commit()
-        if 1 not in flags.tobytes():
+        if 1 not in flags.tobytes():  # No rank has set its flag.
             return ()
         return tuple(np.flatnonzero(flags).tolist())
 

@@ -61,6 +61,7 @@ class Summed(Compressed):
         self._short: ShortMean | None = None
 
         # Another collective may mask the buffers, and a site's gate admits only the declared messages.
+        # In both cases, short buffers must not take the faster path of ShortMean.
         plain = type(self) is Summed and self._make is AutoDense and self.dense is None and not self.feedback
         direct = (
             self._transport.size > 1 and gate_of(self._transport) is None and not uses_nccl(self._transport)
@@ -80,10 +81,12 @@ class Summed(Compressed):
         super().close()
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
+        """Run one call, through :class:`ShortMean` while the calls repeat the first one on a short buffer."""
         if self._short is not None:
             reduced = self._short.allreduce(buffer, weight, number, note)
             if reduced is not None:
                 return reduced
+            # Some rank's call was different, so all ranks use the general path from now on.
             self._short.close()
             self._short = None
 
@@ -113,6 +116,7 @@ class Summed(Compressed):
             left_out = self._reduce_shared(shared, x, call)
             if not left_out:  # x holds the result already.
                 return ()
+            # The shared sum includes a non-finite buffer. It is repeated below without the excluded ranks.
         yield from self._add_scaled(x, call.shares(left_out)[rank])
         return left_out
 
@@ -120,7 +124,9 @@ class Summed(Compressed):
         return plan_reduction(self.codec, x.numel(), Network.of(self._transport, call.placement), "halves")
 
     def _reduce_halves_in_rows(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        """Sum ``x`` as 16-bit floats, with an all-to-all and an allgather. Return the excluded ranks."""
         link = RowLink(self._transport, self.ledger, call)
+        # An ordinary call excludes non-finite ranks now. An optimistic one only leaves a flag in its checks.
         takes_part = call.weights[self._transport.rank] > 0
         left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
         if takes_part and call.checks is not None:
@@ -139,7 +145,7 @@ class Summed(Compressed):
     def _reduce_shared(self, shared: SharedMean, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Overwrite ``x`` with the result, or else return the ranks whose buffers are not finite."""
         rank = self._transport.rank
-        if call.weights[rank] == 0:
+        if call.weights[rank] == 0:  # A NaN would survive the product with a share of 0.
             x.zero_()
         with on_host(x) as host:
             left_out = self._not_finite(shared.add(floats(host), call.shares()[rank]))
@@ -158,7 +164,7 @@ class Summed(Compressed):
     def _add(self, x: Tensor) -> Phases[None]:
         """Sum ``x`` over the ranks in place. A user's own collective is given host memory."""
         dense = self._collective()
-        if self._on_group:
+        if self._on_group:  # The caller can do other work while a process group sums.
             request = dense.start(x)
             yield None
             request.wait()
@@ -186,6 +192,7 @@ class Linear(Summed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
+        # All ranks use the random stream of party 0, so that they select the same indices.
         codec = self.codec.at(call.number, 0)
         payload = None
         if takes_part:

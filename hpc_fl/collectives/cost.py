@@ -82,7 +82,7 @@ def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecas
     """Predict the time to reduce ``n`` elements with each usable candidate, given the tensors' ``shapes``."""
     codecs = ((candidate, candidate.made(n, shapes)) for candidate in CANDIDATES)
     works = [(candidate, work_of(world, codec, n)) for candidate, codec in codecs if codec is not None]
-    dense = works[0][1]
+    dense = works[0][1]  # The first candidate is the uncompressed allreduce.
     return tuple(
         Forecast(
             candidate,
@@ -112,6 +112,7 @@ def choose_codec(world: ClusterModel, n: int, shapes: Shapes = (), *, per_step: 
 
 
 def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:
+    """Explain in one sentence why ``best`` was chosen among ``found``, whose first forecast is dense."""
     dense = found[0]
     speed = f"{_gbit(world.link.bandwidth)} Gbit/s"
     if world.ranks == 1:
@@ -137,9 +138,10 @@ def _gbit(bandwidth: float) -> str:
 
 def handshake_seconds(world: ClusterModel, collective: str = "") -> float:
     """Return the seconds of the two small allgathers of each call: the handshake and the NaN check."""
-    link = world.link if world.nodes > 1 else world.near or world.link
+    link = world.link if world.nodes > 1 else (world.near or world.link)
     # In two levels, they pass between the nodes first.
     peers = world.nodes if has_two_levels(world, collective) else world.ranks
+    # Each allgather takes log2(peers) steps. A rank contributes the handshake's record and a one-byte flag.
     return link.seconds(2 * math.ceil(math.log2(peers)), (RECORD_BYTES + 1) * (peers - 1) * world.per_node)
 
 
@@ -151,6 +153,7 @@ def _break_even(world: ClusterModel, dense: Work, work: Work) -> float:
         return cluster.seconds(work) - cluster.seconds(dense)
 
     # Infinite bandwidth isolates the added compute time, and 1 byte/s isolates the bytes saved.
+    # The extra time is added - saved / bandwidth, which is 0 at the bandwidth saved / added.
     added = extra_seconds(math.inf)
     saved = added - extra_seconds(1.0)
     if saved <= 0:

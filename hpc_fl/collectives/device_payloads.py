@@ -56,6 +56,7 @@ def receive_body(transport: Transport, source: int, header: memoryview, device: 
     if min(lengths) < 0 or sum(lengths) > len(header):
         raise WireError(f"payload announces parts of {lengths} bytes, more than its codec makes")
 
+    # Each part starts at the next multiple of the alignment, as header_and_body has placed it.
     starts = list(accumulate((length + -length % _ALIGNMENT for length in lengths[:-1]), initial=0))
     body = torch.empty(starts[-1] + lengths[-1], dtype=torch.uint8, device=device)
     transport.recv(body, source, BODY_TAG, "no")

@@ -54,6 +54,7 @@ def _pass_seconds(world: ClusterModel, n: float) -> float:
 
 def _halves(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     n = plan.n
+    # Each of the two phases encodes and decodes the (P-1)/P of the buffer that is sent.
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
     if plan.rows:
         return Work(1 + _steps(world), dense_bytes(n, world.ranks, 2), rounding)
@@ -64,9 +65,10 @@ def _halves(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
 def _sharded(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     codec = plan.codec
     n = plan.n
+    # A shard has n / P elements, rounded up to a multiple of 8.
     width = max(8, -(-n // (8 * world.ranks)) * 8)
     owners = -(-n // width)  # fewer than ranks where n is small
-    messages = owners - 1 + world.ranks - 1
+    messages = owners - 1 + world.ranks - 1  # a shard to each other owner, and the own sum to each other rank
     # A rank encodes all but its own shard, and the sum of that; adds up the others', and decodes all.
     computing = (kernel.encode + kernel.decode * (2 - 1 / world.ranks)) * n
     if not (type(codec) is OneBit or codec.rounds_to_nearest):  # Their kernels also scale the own shard.
@@ -92,6 +94,7 @@ def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
         return Work(1 + steps, alone.link_bytes(BOUNDED), selecting + (1 + KEPT) * kernel.decode * n)
 
     def add_seconds(selections: int) -> float:
+        """Return the seconds to add the union of so many ranks' selections to a buffer."""
         chosen = expected_union_size(k, n, selections)
         # A sum that has become dense is added without indices.
         per_element: float = min(kernel.decode * chosen / max(k, 1), world.kernels["identity"].decode)
@@ -111,13 +114,14 @@ def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     nbytes = alone.link_bytes(scheme, worst=False)
     if scheme == "gather":
         return Work(1, nbytes, selecting + others * add_seconds(1), handled=others)
+    # The remaining schemes scatter the selections to owners, and then gather the owners' sums.
     return Work(2, nbytes, selecting + add_seconds(1) + add_seconds(ranks), handled=2 * others)
 
 
 def _linear(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     codec = plan.codec
     n = plan.n
-    sums = dense_work(world, codec.nbytes(n) // 4)
+    sums = dense_work(world, codec.nbytes(n) // 4)  # The payload's floats are summed by a dense allreduce.
     computing = sums.computing + (kernel.encode + kernel.decode) * n + _pass_seconds(world, n)
     return replace(sums, computing=computing)
 
@@ -126,6 +130,7 @@ def _lowrank(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     codec = cast(LowRank, plan.codec)
     n = plan.n
     computing = (kernel.encode + kernel.decode) * n
+    # Each of the two factors takes a ring allreduce of 2 (P-1) steps.
     return Work(4 * (world.ranks - 1), lowrank_bytes(codec, n, world.ranks), computing, "ring")
 
 

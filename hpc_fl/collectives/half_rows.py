@@ -37,6 +37,7 @@ def sum_halves(link: RowLink, x: Tensor, share: float, dtype: torch.dtype) -> Ph
                 dtype=dtype,
             )
 
+        # The rows of all ranks, joined, are the sum of the part followed by padding.
         sums = (yield from link.move_values("allgather", row[None])).view(-1)[: len(part)]
         if part.is_cpu:
             cpu().from_halves(_bits(sums), dtype is torch.bfloat16, part.numpy(), len(x) >= STREAMED_FROM)

@@ -29,8 +29,9 @@ class HostRoundedCoder(RoundedCoder):
     """A :class:`RoundedCoder` for a buffer in host memory.
 
     Attributes:
-        frames: The memory of the messages. The sum of another rank's piece arrives in the memory from which
-            that piece was sent, so the sends of the first phase must be complete by then.
+        frames: The reusable messages, each with a piece's bf16 scales and packed codes. They outlive this
+            coder, which adds those that are missing and writes its round's rotation into their headers.
+            Another rank's piece and its sum share a frame, so finish the send before expecting the sum.
     """
 
     frames: Frames
@@ -60,6 +61,7 @@ class HostRoundedCoder(RoundedCoder):
         terms = [
             (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
         ]
+        # This path needs an own term, others to add to it, and no restored residual that is still pending.
         if share == 0 or not terms or (residual is not None and residual.is_restored):
             return super().encode_sum(piece, found, shares)
         for rank, payload in terms:
@@ -112,12 +114,14 @@ class HostRoundedCoder(RoundedCoder):
         return frame
 
     def _validate(self, payload: Payload) -> None:
+        """Raise :class:`WireError` unless the payload has this codec's format and valid scales."""
         if isinstance(payload, Frame):  # Its header has been compared with the expected one.
             self._form.require_scales(payload.parts[0], payload)
         else:
             self._form.parts(payload, self._array)
 
     def _frame(self, piece: Piece, source: int | None = None) -> Frame:
+        """Return the frame of a piece, or of rank ``source``'s term of an own piece. Create it if needed."""
         if (piece, source) not in self.frames:
             blocks, code_bytes = nearest_sizes(len(piece), self._form.width)
             parts = np.zeros(blocks, np.uint16), np.zeros(code_bytes, np.uint8)

@@ -38,7 +38,10 @@ _SHARED: Final = 8 << 20
 
 
 def host_names(transport: Transport) -> list[str]:
-    """Return the host name of each rank, or a hash of it behind a gate. Every rank must call this."""
+    """Return the host name of each rank. Every rank must call this.
+
+    Behind a gate, which checks every message that leaves a site, a hash is sent instead of the name.
+    """
     own_name = os.uname().nodename.encode()
     if gate_of(transport) is not None:
         own_name = sha256(own_name).hexdigest()[:16].encode()
@@ -79,6 +82,7 @@ class Node:
 
     def _counts(self, slices: Sequence[slice]) -> list[int]:
         """Return the length of each rank's slice."""
+        # The ranks after the last owner get 0.
         return [*map(length, slices), *[0] * (self._transport.size - len(slices))]
 
     def nbytes_from(self, slices: Sequence[slice]) -> int:
@@ -110,6 +114,7 @@ class SharedNode(Node):
     @staticmethod
     def nbytes(ranks: int) -> int:
         """Return the size of the shared memory that ``ranks`` ranks need."""
+        # Two halves of float32, with a row for each rank. A row has a piece, or at least a float, per owner.
         return 2 * 4 * ranks * max(ranks, min(ranks * _PIECE, _SHARED // (2 * ranks)))
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
@@ -121,15 +126,17 @@ class SharedNode(Node):
         Return whether this rank's ``array`` is finite. ``sums`` may be its slice of ``array``.
         """
         rank = self._transport.rank
+        # Each rank's row of a half is divided among the owners, ``width`` elements for each.
         width = self._halves[0].shape[1] // len(slices)
         others = [other for other in range(self._transport.size) if other != rank]
         # scale_add(x, weight, y, out, streams) writes weight * x + y to out, and returns whether x is finite.
         scale_add = cpu().scale_add
         finite = 1
+        # Streaming stores bypass the cache, so they suit only a sum that is written once and not read again.
         streams_sums = len(others) == 1 and not np.may_share_memory(sums, array)
 
         for step, (pieces, streams) in enumerate(_with_faster_stores(_pieces(slices, width))):
-            self._halves.reverse()
+            self._halves.reverse()  # The steps alternate between the two halves.
             half = self._halves[0]
             # Write the other owners' pieces to this rank's row.
             for owner, piece in enumerate(pieces):
@@ -186,6 +193,7 @@ def _with_faster_stores(steps: Iterator[list[slice]]) -> Iterator[tuple[list[sli
     """
     all_steps = list(steps)
     seconds = list[float]()
+    # Time ``trial`` steps with ordinary stores, and as many with streaming ones. Short buffers skip this.
     trial = _TRIAL_STEPS if len(all_steps) >= 4 * _TRIAL_STEPS else 0
     for number, step in enumerate(all_steps[: 2 * trial]):
         start = time.perf_counter()
@@ -245,6 +253,7 @@ def make_shared_buffers(transport: Transport, n: int) -> SharedBuffers | None:
 
     Return None on all ranks if they span several machines or shared memory is short.
     """
+    # A row is n elements rounded up to the next whole cache line, and is never empty.
     width = n // _LINE * _LINE + _LINE
     memory = open_shared(transport, 4 * width * transport.size)
     return None if memory is None else SharedBuffers(transport, memory.reshape(-1, width)[:, :n])

@@ -10,6 +10,9 @@
 Vogels, Karimireddy, Jaggi: PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization,
 NeurIPS 2019. Two collectives in one fixed order, whatever the number of matrices.
 
+C_r is a matrix of rank r's buffer plus its residual, and share is that rank's factor in the weighted sum. A
+*stripe* is a part of a matrix, or several small matrices, that is processed at once.
+
 A call makes three passes over the matrices: one forms C_r and P, one computes Q, and one writes the result.
 """
 
@@ -57,6 +60,7 @@ class LowRankMean(Summed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
         self.codec.check_size(x.numel())
+        # C is formed in the memory of the next residual. Without error feedback, C is the buffer itself.
         corrected = x if self._residual is None else self._residual.both()[1]
         work = self._workspace(x, corrected)
         plan = work.plan
@@ -73,6 +77,7 @@ class LowRankMean(Summed):
         contributes = takes_part and rank not in left_out
         share = call.shares(left_out)[rank] if contributes else 0.0
         yield from self._add(scale_by_share(sent.left.flat, share))
+        # The factors are stored transposed, as (count, r, m), but orthonormal works on columns.
         for left in sent.left.by_shape:
             left.copy_(orthonormal(left.mT).mT)
 
@@ -119,6 +124,7 @@ class LowRankMean(Summed):
         if residual is None:
             held = corrected = stripes
         else:
+            # held is the previous call's C or a formed residual, and corrected receives this call's C.
             held, corrected = map(plan.views, residual.both())
 
         for index, (_, stripe) in enumerate(plan.stripes):

@@ -72,6 +72,7 @@ class Batch:
     def stripes(self, limit: int) -> Iterator["Batch"]:
         """Cut a batch of matrices into stripes of at most ``limit`` elements, but at least one row."""
         height = max(1, limit // self.columns)
+        # A stripe is several whole matrices if they are small, and otherwise ``height`` rows of one.
         for part in self.cut(max(1, height // self.rows)):
             for row in range(0, self.rows, height):
                 start = part.start + row * self.columns
@@ -89,6 +90,7 @@ def batches_by_shape(blocks: Sequence[Block]) -> list[list[Batch]]:
 
     groups = []
     for (rows, columns), block_starts in starts.items():
+        # A layer with p tensors of this shape puts every p-th block at a constant distance. Try each p.
         periods = range(1, min(len(block_starts), _MAX_PERIOD) + 1)
         fewest_runs = min((_progressions(block_starts, period) for period in periods), key=len)
         batches = []
@@ -107,6 +109,7 @@ def _progressions(starts: list[int], period: int) -> list[range]:
         first, *others = starts[phase::period]
         run = range(first, first + 1)
         for start in others:
+            # A run's second number sets its step, and any later number must continue that step.
             if len(run) == 1 or start == run[-1] + run.step:
                 run = range(run.start, start + 1, start - run[-1])
             else:

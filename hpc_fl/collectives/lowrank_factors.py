@@ -67,13 +67,18 @@ class Plan:
 
 
 class LeftFactors:
-    """The P factors of all matrices, followed by the uncompressed blocks, in the one tensor ``flat``."""
+    """The P factors of all matrices, followed by the uncompressed blocks, in the one tensor ``flat``.
+
+    All other attributes are views of ``flat``. ``by_shape``, ``by_batch``, ``by_stripe`` and ``vectors`` have
+    one for each entry of the plan's ``left_shapes``, ``matrices``, ``stripes`` and ``vectors``.
+    """
 
     def __init__(self, plan: Plan) -> None:
         self.flat, stacks = _allocate(plan.left_shapes + plan.vector_shapes, plan.device)
         self.by_shape = stacks[: len(plan.left_shapes)]
         vectors = stacks[len(plan.left_shapes) :]
         self.by_batch = _select(plan.matrices, self.by_shape)
+        # A stripe's rows of a matrix are a range of the last dimension of its transposed factor (r, m).
         self.by_stripe = [
             stripe.select(self.by_shape[shape_id]).narrow(-1, stripe.first_row, stripe.rows)
             for shape_id, stripe in plan.stripes
@@ -160,4 +165,5 @@ def _allocate(shapes: list[tuple[int, ...]], device: torch.device) -> tuple[Tens
 
 
 def _select(batches: list[tuple[int, Batch]], stacks: list[Tensor]) -> list[Tensor]:
+    """Return each batch's entries of the stacked tensors of its shape."""
     return [batch.select(stacks[shape_id]) for shape_id, batch in batches]

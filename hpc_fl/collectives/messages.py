@@ -25,6 +25,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, WireError
 
 _MAGIC: Final = 4
+"""The length of the marker that starts every payload. Receives zero it, to recognise an empty message."""
 _HOST: Final = torch.device("cpu")
 
 
@@ -79,7 +80,7 @@ def send_payload(
         header, body = header_and_body(payload)
         ledger.add(kind, len(ranks) * payload.nbytes)
         ledger.add("headers", len(ranks) * (len(header) + len(body) - payload.nbytes))
-        messages = (header, 0), (body, BODY_TAG)
+        messages = (header, 0), (body, BODY_TAG)  # (data, tag)
         return [transport.isend(data, rank, tag) for rank in ranks for data, tag in messages]
 
     message = np.empty(0, np.uint8) if payload is None else payload.message()
@@ -148,6 +149,7 @@ class PendingPayload:
 
             if payload.n != self.n:
                 raise WireError(f"payload of {payload.n} elements, {self.n} expected")
+            # The message is valid, but the frame was not intact, so the sender has used another format.
             if self._frame is not None and not from_gpu:
                 raise WireError(
                     f"payload of codec {payload.codec} with meta {payload.meta[:8]} does not have the "

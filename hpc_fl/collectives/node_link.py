@@ -51,6 +51,7 @@ class NodeLink(Network):
         if plan.sizes is not None:
             return plan.sizes.share(plan.scheme, worst=False)
 
+        # An allgather sends each peer the whole payload. The sharded collectives send a shard and then a sum.
         shard_bytes = codec.nbytes(width) / ranks
         if collective in ("allgather", "sparse"):
             nbytes = bytes_leaving_node(ranks, self.per_node, to_each=ranks * shard_bytes)
@@ -72,6 +73,7 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     """Warn once on rank 0 if a script's reduction of n elements saves less than half of a link's bytes."""
     codec = reduction.codec
     link = NodeLink.of(reduction.transport, device)
+    # Only rank 0 warns, and a single node has no link.
     if reduction.transport.rank or link.per_node == link.ranks or not n or not has_known_saving(codec):
         return
     inner = reduction.between if isinstance(reduction, NodeSumCompression) else reduction
@@ -80,9 +82,11 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     def share_on(link: NodeLink) -> float:
         return link.share(codec, n, collective, getattr(inner, "scheme", AUTO), feedback=reduction.feedback)
 
+    # Two levels need full nodes, so the number of ranks is rounded up to a multiple of per_node.
     equal_nodes = replace(link, ranks=link.ranks + -link.ranks % link.per_node)
     two_level_link = equal_nodes.in_two_levels()
-    share = share_on(link if inner is reduction else two_level_link)
+    has_one_level = inner is reduction
+    share = share_on(link if has_one_level else two_level_link)
     if share <= MOST_SHARE:
         return
 

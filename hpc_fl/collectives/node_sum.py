@@ -7,7 +7,7 @@
     inside a node    allgather in float32
 
 A node's link then carries the bytes of one rank, and a rank encodes and keeps the residual of 1/R of the
-buffer, for R ranks per node.
+buffer, for R ranks per node. A rank's *place* is its number within its node, and so the number of its slice.
 """
 
 from collections.abc import Callable, Mapping
@@ -58,6 +58,7 @@ It is fixed at the usual number, because a slice may be empty or choose another 
 @lru_cache(1024)
 def _slice_width(places: int, grain: int, n: int) -> int:
     """Return the length of a slice. The last slices are shorter or empty."""
+    # Slices start at multiples of the codec's grain too, unless n is too small to give each place one grain.
     grain = int(np.lcm(grain, _ALIGNMENT)) if n >= grain * places else _ALIGNMENT
     return max(1, -(-n // (grain * places))) * grain
 
@@ -99,7 +100,7 @@ class NodeSumCompression(Compressed):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._residual = None
+        self._residual = None  # ``between`` holds the residual of this rank's slice.
         self._n: int | None = None
         self._width = partial(_slice_width, self.nodes.inside.size, self.codec.grain)
         self._elsewhere: Tensor | None = None
@@ -135,6 +136,7 @@ class NodeSumCompression(Compressed):
             require_length(x, self._n)
 
         own_slice = self._slice(n, self.nodes.inside.rank)
+        # Fit the codec's k or segments to the slice. All slices of a sparse sum must choose the same scheme.
         self.between.codec = codec_for(self.codec, own_slice.start, own_slice.stop, n)
         if isinstance(self.between, SparseSum) and isinstance(self.codec, Sparse):
             first_length = len(self._slice(n, 0))
@@ -151,7 +153,7 @@ class NodeSumCompression(Compressed):
         checks = call.checks or Checks()
         roll_back = self.savepoint()
         yield from self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
-        if factor > 0:
+        if factor > 0:  # The restored residual has entered the sum.
             self._elsewhere = None
 
         # Each slice reaches all nodes, so the ranks of one node together know every overflow.
@@ -174,10 +176,12 @@ class NodeSumCompression(Compressed):
         node_weights = np.where(weights[ranks].any(1), units, 0.0)
         divisor = (weights.sum() or 1.0) if call.mean else 1.0
         shares = node_weights / divisor
+        # The factor times the node's share is this rank's weight, divided by the total weight in a mean.
         factor = own_weight / float(units[self.nodes.across.rank]) if own_weight else 0.0
         return factor, replace(call, weights=tuple(shares.tolist()), mean=False)
 
     def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
+        """Reduce-scatter ``x`` inside the node, reduce the own slice between the nodes, and allgather."""
         inside = self.nodes.inside
         n = x.numel()
         self._on_gpus = call.stays_on_gpus(self._transport)
@@ -205,8 +209,10 @@ class NodeSumCompression(Compressed):
         # The slices are gathered where they are kept, so that a GPU receives the result only once.
         whole = torch.zeros_like(like) if self._on_gpus else torch.zeros(n, dtype=like.dtype)
         own_slice = self._slice(n, inside.rank).of(whole)
-        if len(own_slice) and (residual_and_share := self.between.unsent(own_slice, share)) is not None:
-            own_slice.copy_(residual_and_share[0])
+        if len(own_slice):
+            residual_and_share = self.between.unsent(own_slice, share)
+            if residual_and_share is not None:
+                own_slice.copy_(residual_and_share[0])
 
         if self._on_gpus:
             checks = Checks()
@@ -224,6 +230,7 @@ class NodeSumCompression(Compressed):
         inside = self.nodes.inside
         own_slice = self._slice(n, inside.rank)
         factor, across = self._weighted(call, left_out=())
+        # Prepared launches neither add a restored residual nor scale the buffer.
         if self._elsewhere is not None or factor != 1 or not len(own_slice):
             return None
         between = self.between.prepare(own_slice.of(x), across, workspace)
@@ -235,6 +242,7 @@ class NodeSumCompression(Compressed):
         def run(checks: Checks) -> Phases[None]:
             slices.reduce_scatter(checks)
             yield from between.run(checks)
+            # Yield as often as an ordinary call does, because another rank may be making one.
             yield from [None] * (_PAUSES - between.pauses)
             slices.allgather(checks)
 
@@ -291,6 +299,8 @@ class NodeSumCompression(Compressed):
             state[RESIDUAL] = elsewhere.clone()
             own_slice.of(state[RESIDUAL]).copy_(residual)
 
+        # A sharded reduction also has a residual of its shard's sums. It is saved with the shard's start in
+        # the whole buffer, and with the size of the whole job.
         if SERVER in inner:
             place = torch.tensor([own_slice.start + int(inner[PLACE][0]), self._transport.size])
             state |= {SERVER: inner[SERVER], PLACE: place}
@@ -299,6 +309,7 @@ class NodeSumCompression(Compressed):
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, of one level or two."""
         saved = [state for state in states if RESIDUAL in state] if self.feedback else []
+        # The rest of the slice's state, such as a sparse sum's bounds, is loaded only from a single state.
         inner = substate(states[0], SLICE) if len(states) == 1 else {}
         self._n = self._elsewhere = None
         if saved:
@@ -312,6 +323,7 @@ class NodeSumCompression(Compressed):
             for state in to_add:
                 whole += whole_residual(state, mean=self.mean)
 
+            # ``between`` takes the own slice of the residual. The rest is added to the next buffer.
             inner = {**inner, **server, RESIDUAL: own_slice.of(whole).clone()}
             own_slice.of(whole).zero_()
             self._elsewhere = whole if whole.any() else None
@@ -323,6 +335,7 @@ class NodeSumCompression(Compressed):
             return {}
         start, ranks = map(int, state[PLACE].tolist())
         server = {SERVER: state[SERVER], PLACE: torch.tensor([start - mine.start, self.nodes.across.size])}
+        # Only the length of the residual is read, so a meta tensor without memory stands for it.
         fits = self.between.matches_saved_shard(
             {**server, RESIDUAL: torch.empty(len(mine), dtype=torch.float32, device="meta")}
         )

@@ -56,6 +56,7 @@ class Nodes:
         table = np.empty((places, nodes, len(send)), np.uint8)
         self.across.allgather(send, column)
         self.inside.allgather(column, table.reshape(-1))
+        # table[place, node] belongs to the rank ranks[node, place], which puts the rows in rank order.
         recv.reshape(nodes * places, -1)[self.ranks.T] = table
 
     def handshake(
@@ -72,6 +73,7 @@ class Nodes:
         """Free the shared memory and the groups."""
         self._transport.close()
         self.across.close()
+        # The memory closes the group that it was made from.
         (self._memory or self.inside).close()
 
 
@@ -92,6 +94,7 @@ def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: 
     """
     if transport.local_size == transport.size or gate_of(transport) is not None:
         return None
+    # The handshake compares the settings, and gathers the number of ranks on each rank's node.
     sizes = set(handshake(transport, {"two levels": wanted, **settings}, transport.local_size).numbers)
     if not wanted or sizes == {1}:
         return None
@@ -102,6 +105,7 @@ def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: 
         if node_id is None:
             node_id = crc32(os.uname().nodename.encode())
         node_ids = allgather_integers(transport, node_id)[:, 0]
+        # Count the ranks of each node id, which must confirm the sizes that the ranks have reported.
         sizes = set(np.unique(node_ids, return_counts=True)[1].tolist())
         if len(sizes) == 1 and allows_two_levels(transport.size, int(min(sizes))):
             ranks_by_node = np.argsort(node_ids, kind="stable").reshape(-1, int(sizes.pop()))

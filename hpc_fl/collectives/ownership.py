@@ -10,6 +10,7 @@ from hpc_fl.compression.specs import GRAIN, Spec
 _PIECE: Final = 1 << 20
 """Elements encoded and sent at once: large enough for the memory's speed, small enough to overlap."""
 _PIECES: Final = 16
+"""The largest number of pieces in a shard."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class ShardOwnership:
             [Piece(at, min(at + piece_length, stop)) for at in range(start, stop, piece_length)]
             for start, stop in shards
         )
-        empty_shards = ((),) * (ranks - owners)
+        empty_shards = ((),) * (ranks - owners)  # With servers, the first ranks own nothing.
         return cls(empty_shards + tuple(map(tuple, pieces)))
 
     def start(self, rank: int) -> int:
@@ -68,6 +69,7 @@ class ShardOwnership:
         """Return all (owner, piece) pairs in round-robin order, starting with the owner ``first``."""
         ranks = len(self.of)
         most_pieces = max(map(len, self.of), default=0)
+        # Every owner's first piece comes before any second piece, and so on.
         return [
             (owner, self.of[owner][index])
             for index in range(most_pieces)

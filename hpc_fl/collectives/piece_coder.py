@@ -52,6 +52,7 @@ class PieceCoder:
 
         The buffer is not changed, so this can be repeated with other ``shares``.
         """
+        # ``sums`` holds only the own shard, so the piece's position there counts from the shard's start.
         local = piece.shifted(-self.first)
         self.add_up(self.codec, piece.of(self.x), found, shares, local.of(self.sums))
         return self._encode(self.sharded_call.sums_residual, self.sums, local, phase=1)
@@ -61,6 +62,7 @@ class PieceCoder:
         self.codec.decode(payload, piece.of(self.x))
 
     def _encode(self, residual: Residual | None, x: Tensor, piece: Piece, phase: int) -> Payload | None:
+        """Encode a piece of the buffer (phase 0) or of the sums (phase 1), or return None if not finite."""
         # Each rank, phase and piece needs its own random stream.
         stream = (2 * self.transport.rank + phase) * x.numel() + piece.start
         codec = self.codec.at(self.sharded_call.call.number, stream)

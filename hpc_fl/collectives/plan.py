@@ -135,6 +135,7 @@ def plan_reduction(
     if collective != "sparse" or codec.selects_in_chunks:
         return Plan(network, codec, n, _sends_rows(codec, n, network, collective))
 
+    # Only the sparse sum of unquantised values remains, which also needs a scheme.
     assert isinstance(codec, Sparse)
     is_top_k = type(codec) is TopK  # A subclass may encode in another way, so it has no rows.
     on_gpus = network.on_gpus and is_top_k
@@ -157,9 +158,11 @@ def plan_reduction(
 
 
 def _sends_rows(codec: Codec, n: int, network: Network, collective: str) -> bool:
+    """Return whether a reduction other than top-k's or threshold's exchanges rows instead of messages."""
     kind = type(codec)
     if collective == "halves":
         return codec.half_format is not None and (network.on_gpus or network.on_group)
+    # Padding adds up to a grain to each shard, and the kernels' int32 indices must still reach the end.
     if collective not in ("sharded", "vote") or not 0 < n <= MAX_N - network.ranks * codec.grain:
         return False
     on_host = network.placement is Placement.HOST and not network.on_gpus
@@ -167,6 +170,7 @@ def _sends_rows(codec: Codec, n: int, network: Network, collective: str) -> bool
     # messages.
     if on_host and network.ranks <= FEW_RANKS and (kind is Chunks or not network.on_group):
         return False
+    # Only these codecs have rows, and only those of 1-bit work for any placement of the buffers.
     needs_one_device = kind is Chunks or (kind is QSGD and codec.rounds_to_nearest)
     is_one_bit = kind in (OneBit, RotatedOneBit, SignSGD)
     return is_one_bit or (needs_one_device and network.placement is not Placement.MIXED)

@@ -59,10 +59,12 @@ def prepare_phases(
 
     With ``deferred``, the buffer holds a new residual, so ``write`` waits until that has been stored.
     """
+    # For each phase: its kernel launches, and for each part a function that starts its collective.
     plan = [
         (launches, [transport.prepare(kind, *pair) for pair in zip(sent, received, strict=True)])
         for launches, kind, sent, received in phases
     ]
+    # Each other rank gets one row of each part.
     nbytes = (transport.size - 1) * sum(part[0].nbytes for phase in phases for part in phase.sent)
     final_launches = check if deferred else [*check, *write]
 
@@ -79,6 +81,7 @@ def prepare_phases(
             launch()
 
     # An ordinary call swaps its two buffers, but the addresses in a launch are fixed.
+    # The new state is therefore copied over the current one, unless the kernels have written it in place.
     changed = [(now[name], new[name]) for now, new in residuals for name in new if new[name] is not now[name]]
     targets = [now for now, _ in changed]
     sources = [new for _, new in changed]

@@ -110,7 +110,7 @@ def _kernel(transport: Transport, codec: Codec, x: Tensor, out: Tensor) -> Kerne
         nonlocal kept
         if codec.needs_feedback:
             _, kept = codec.encode_keeping(x, kept, spares[0])
-            spares.reverse()
+            spares.reverse()  # The next call must not overwrite the residual that it reads.
         else:
             codec.encode(x)
 

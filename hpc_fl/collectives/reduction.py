@@ -78,6 +78,7 @@ class Route:
 
     def scheme_for(self, codec: Codec | None) -> dict[str, Any]:
         """Return the scheme as keyword arguments, or raise CodecError if it does not apply to ``codec``."""
+        # kind is None unless the codec's sum is sparse. A quantised sum is always exact, and takes no scheme.
         kind = reduction_class(codec) if codec and codec.collectives[0] == SparseSum.name else None
         if self.scheme == AUTO or (self.scheme == ANY_EXACT and kind is QuantisedSum):
             return {}

@@ -1,4 +1,8 @@
-"""The error-feedback residual of a buffer that a collective encodes in pieces."""
+"""The error-feedback residual of a buffer that a collective encodes in pieces.
+
+A call runs :meth:`Residual.begin`, encodes each piece, and runs :meth:`Residual.commit` if all were finite. A
+residual from a checkpoint is *restored*: it is added to the next input buffer, and is pending until a commit.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -114,12 +118,14 @@ class Residual:
         """
         if self._restored is not None:
             require_length(x, self._restored.numel())
+            # With ``over``, encode adds the restored residual. With ``apart``, install takes it over.
             if not over and not (self.apart and self._buffers is None):
                 x.add_(place_like(self._restored, x))
 
         if self._layout is None:
             self._layout = layout_of(x)
         require_length(x, self._layout.n)
+        # The new residual will overwrite x, so x becomes the second buffer.
         if (over or self.in_place) and not self.single:
             if self._buffers is None:
                 self._input = x
@@ -140,6 +146,7 @@ class Residual:
         omitted = self._omitted
         if not self.apart or restored is None or self._buffers is not None:
             return
+        # Copy the elements before and after the omitted piece.
         for piece in filter(len, (Piece(0, omitted.start), Piece(omitted.stop, len(restored)))):
             self._stored(piece).of(self.both()[0]).copy_(piece.of(restored))
         self._restored = None
@@ -169,6 +176,7 @@ class Residual:
     def inputs(self, x: Tensor, piece: Piece) -> Inputs:
         """Return the arrays of a piece, for a caller that runs kernels itself and then calls :meth:`keep`."""
         # As in the kernels, e is the current residual and c the memory for the next one.
+        # The fastest case: all is in host memory, and no restored residual must be added.
         if type(x) is Tensor and x.is_cpu and self._restored is None and self.both()[0].is_cpu:
             e, kept, c = self.on_host(piece)
             others = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
@@ -180,7 +188,7 @@ class Residual:
             arrays = dict(zip(kept, map(as_array, kept.values()), strict=True)) if kept else {}
             c = arrays[RESIDUAL] if kept and self.single else as_array(spare)
             return Inputs(as_array(part), arrays.get(RESIDUAL), c, arrays)
-        if self.single:
+        if self.single:  # inputs_of refuses one buffer for both residuals, so e is set afterwards.
             inputs = inputs_of(part, None, spare, ())
             return replace(inputs, e=inputs.c) if kept else inputs
         return inputs_of(part, kept, spare, tuple(kept or ()))
@@ -275,7 +283,7 @@ class Residual:
 
     def commit(self) -> None:
         """Make the residual of everything encoded since :meth:`begin` the current one."""
-        if self.in_place:
+        if self.in_place:  # The new residual stays in the input until store.
             self._committed = True
             return
         old, new = self.both()
@@ -292,13 +300,13 @@ class Residual:
             self._kept = self._new
             self._restored = None
             self._committed = False
-        self._buffers = now, now
+        self._buffers = now, now  # The next begin sets the second buffer again.
 
     def scale(self, factor: float) -> None:
         """Multiply the residual that was just committed by ``factor``."""
         for piece, (codec, kept) in self._kept.items():
             self._stored(piece).of(self.both()[0]).mul_(factor)
-            if self._is_fixed:
+            if self._is_fixed:  # Prepared launches hold the addresses of these tensors.
                 for tensor in kept.values():
                     tensor.mul_(factor)
             else:
@@ -320,6 +328,7 @@ class Residual:
         if self._layout is None:
             return self._restored
         now, _ = self.both()
+        # Some codecs store the residual in a lazy form, which form_residual completes in place.
         for piece, (codec, kept) in self._kept.items():
             codec.form_residual({RESIDUAL: self._stored(piece).of(now), **kept})
         if len(self._omitted):

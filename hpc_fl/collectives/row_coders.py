@@ -3,6 +3,10 @@
 Shard r of ``width`` elements becomes row r of each part. Shards start at multiples of 8 elements, so
 consecutive rows are also the encoding of one longer buffer, which a kernel writes or reads at once. The
 rows of short and empty shards are padded.
+
+A *part* is one array of the encoding, such as the scales or the packed bits, as (rows, elements). A *term* is
+one rank's contribution to a shard's sum, and its *share* is its weight in that sum. In the kernels' inputs,
+g is the update, e the previous residual and c the memory for the next one.
 """
 
 from abc import ABC, abstractmethod
@@ -95,12 +99,13 @@ class RowCoder(ABC):
         """Write the sum of a shard's terms to ``sums``, and encode it."""
         if len(terms.shares) and len(sums):
             device = rows_device(sums)
+            # The rows of a split buffer arrive on the host, but the own shard may lie on one GPU.
             if device != terms.shares.device:
                 terms = terms._replace(
                     rows=[part.to(device) for part in terms.rows], shares=terms.shares.to(device)
                 )
             self._sum(terms, sums)
-        else:
+        else:  # No other rank contributes, or the shard is empty.
             _write_own(terms, sums)
         self.encode(sums, [Piece(0, len(sums))], residual, row)
 
@@ -125,6 +130,7 @@ class SignRows(RowCoder):
     def __init__(self, codec: Signed, shards: ShardOwnership) -> None:
         super().__init__(shards)
         self._scale = codec.scale if isinstance(codec, SignSGD) else None
+        # The start of each segment within a shard. Every row has the segments of the first shard.
         self._starts = np.concatenate([piece.start + codec.bounds(len(piece))[:-1] for piece in shards.of[0]])
         self._placed: dict[tuple[int, object], Array] = {}
 
@@ -133,6 +139,7 @@ class SignRows(RowCoder):
         key = x.size, gpu_index(x)
         if key not in self._placed:
             starts = np.arange(0, x.size, self.width)[:, None] + self._starts  # (shards, segments)
+            # The segments past the end of a short shard become empty.
             self._placed[key] = move_like(np.minimum(np.append(starts, x.size), x.size), x)
         return self._placed[key]
 
@@ -147,6 +154,7 @@ class SignRows(RowCoder):
         backend_of(g).add_sign(
             g, inputs.e, old_scales, inputs.c, self._bounds(g), for_kernel(bits), for_kernel(scales)
         )
+        # signSGD replaces the measured scales by its constant, which also changes the rows.
         return {_SCALES: scales if self._scale is None else scales.fill_(self._scale)}
 
     def _others(self, terms: Terms) -> tuple[Array, Array]:
@@ -233,6 +241,7 @@ class VoteRows(SignRows):
 
     def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
         assert self._scale is not None
+        # Part 0 holds the scales and part 1 the sign bits.
         row[0].fill_(self._scale)
         if len(terms.shares):
             backend_of(terms.rows[1]).majority(for_kernel(terms.rows[1]), for_kernel(row[1][0]))
@@ -328,12 +337,15 @@ class ChunkRows(RowCoder):
         size = min(codec.size, self.width)
         keep = min(codec.keep, size)
         self._form = size, keep, codec.bits
+        # These three count the chunks, the selected elements and the bytes of unary codes in one row. A unary
+        # code has a set bit for each element, and a zero for every 2^low_bits elements that are skipped.
         self._chunks = self.width // size
         self._selected = self._chunks * keep
         self._unary_bytes = -(-self._chunks * (keep + (size >> low_bits(size, keep))) // 8)
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
         unary = torch.zeros(rows, self._unary_bytes, dtype=torch.uint8, device=device)
+        # Even a blank row needs a set bit for each selected element. Its scales of 0 make the values 0.
         unary[:, : self._selected // 8] = 0xFF
         scales = torch.zeros(rows, self._chunks, dtype=torch.float32, device=device)
         return [scales, unary.new_zeros(rows, code_bytes(self.width, *self._form)), unary]
@@ -347,7 +359,9 @@ class ChunkRows(RowCoder):
         scales, codes, unary = parts
         n = inputs.g.size
         backend = backend_of(inputs.g)
+        # (rows, selected): the length of each element's unary code. The padding of a short shard keeps 1.
         steps = unary.new_ones(len(unary), self._selected, dtype=torch.int32)
+        # The lengths of the codes, scales and steps that n elements fill. _form is (size, keep, bits).
         lengths = code_bytes(n, *self._form), -(-n // self._form[0]), selected_count(n, *self._form[:2])
         written = zip((codes, scales, steps), lengths, strict=True)
         outputs = [for_kernel(part.view(-1)[:length]) for part, length in written]
@@ -369,6 +383,7 @@ class ChunkRows(RowCoder):
         """
         scales, codes, unary = parts
         backend = backend_of(parts[0])
+        # Find the set bits of the unary codes. ``used`` is then the length (rows, 1) of each row's codes.
         ones = unary.new_empty(len(unary), self._selected, dtype=torch.int32)
         backend.decode_mask(for_kernel(unary.view(-1)), 8 * unary.numel(), for_kernel(ones.view(-1)))
         ones -= self._first_bits(unary)
@@ -387,6 +402,7 @@ class ChunkRows(RowCoder):
         size, keep, _ = self._form
         # Each chunk gets room for its padding, so that a row's positions ascend, as the kernel requires.
         rows, slots = (torch.arange(count, dtype=torch.int32, device=out.device) for count in indices.shape)
+        # slots // keep is an entry's chunk. Subtracting the row's start makes the positions those in a shard.
         indices += slots // keep * keep - rows[:, None] * self.width
         padded = values.new_empty(self._chunks, size + keep)
         sum_sparse_rows(indices, values * terms.shares, padded.view(-1))

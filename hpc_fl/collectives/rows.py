@@ -6,7 +6,8 @@ of ranks. Under NCCL and a CUDA-aware MPI, the rows never leave the GPU::
     row   | part 0 | part 1 | ... | not finite | CRC-32 |
 
 The checksum is for rows that pass the host, except on a process group, whose own traffic has none either. An
-optimistic call sends no flag, because its caller compares the ranks' flags once for all its buffers.
+*optimistic* call does not wait to learn whether all ranks are finite. It sends no flag, because its caller
+compares the ranks' flags once for all its buffers.
 """
 
 from collections.abc import Callable, Sequence
@@ -70,6 +71,7 @@ class RowLink:
         self._transport = transport
         self._ledger = ledger
         self._call = call
+        # Direct rows go to the transport from wherever they are, without a host copy or a checksum.
         self._direct = isinstance(transport, GroupTransport) or call.stays_on_gpus(transport)
         self.checks = call.checks or Checks()
 
@@ -101,6 +103,11 @@ class RowLink:
         return Rows([*received_parts, received.view(last_part.dtype)], others.failed)
 
     def _exchange_joined(self, kind: Kind, rows: Rows) -> Phases[Rows]:
+        """Run :meth:`exchange` with the bytes of all parts side by side, so that one collective moves them.
+
+        Only an optimistic call on a process group launches a collective for each part instead.
+        """
+        # columns are the parts to send as bytes, and targets the byte views of the received parts.
         columns = []
         widths = []
         parts = []
@@ -121,7 +128,7 @@ class RowLink:
                 request.wait()
             return Rows(parts, failed)
 
-        if sends_flags:
+        if sends_flags:  # The flag is the last byte of every row.
             columns.append(failed.view(torch.uint8).expand(len(columns[0]), 1))
         packed = torch.cat(columns, 1)  # (rows, bytes)
         flag_bytes = 1 if sends_flags else 0
@@ -138,6 +145,7 @@ class RowLink:
             if sends_flags:
                 failed = torch.from_numpy(host[:, -1] != 0)
 
+        # Separate the received bytes into their parts again.
         for target, column in zip(targets, torch.split(received[:, : sum(widths)], widths, 1), strict=True):
             target.copy_(column)
         return Rows(parts, failed)
@@ -164,6 +172,7 @@ class RowLink:
         return int(most[0])
 
     def _through_host(self, kind: Kind, rows: Any) -> Phases[Any]:
+        """Exchange NumPy rows of bytes with a checksum after each, and return the verified rows."""
         signed = np.concatenate([rows, _checksums(rows)], 1)
         received = (yield from self.move(kind, torch.from_numpy(signed))).numpy()
         rows = received[:, :-_CHECKSUM_BYTES]
@@ -198,8 +207,10 @@ class RowLink:
             self.checks.flags += [failed, overflowed]
             return ()
         self.checks.wait()
+        # One copy to the host reads both: a flag for each rank's buffer, and then those of the sums.
         flags = np.array(torch.cat([failed, overflowed.to(failed.device)]).tolist(), bool)
         left_out = tuple(np.flatnonzero(flags[: self.size]).tolist())
+        # With a non-finite rank, the first sum is not valid anyway, and the caller repeats it.
         if not left_out and flags[self.size :].any():
             raise sum_overflow_error()
         return left_out
@@ -217,8 +228,9 @@ class RowLink:
 
 
 def bytes_leaving_node(ranks: int, per_node: int, to_each: float, gathered: float = 0.0) -> float:
-    """Return the bytes on a node's link if every rank sends ``to_each`` other one, and a row is ``gathered``.
+    """Return the bytes that leave a node over its link.
 
+    Every rank sends ``to_each`` bytes to each other rank, and contributes ``gathered`` bytes to an allgather.
     The backend's allgather is taken to be a ring, which passes each row over a link once.
     """
     if per_node >= ranks:

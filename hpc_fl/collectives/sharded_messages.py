@@ -68,6 +68,7 @@ class MessagePath(ShardedPath):
     def sum_own_shard(self, shares: list[float]) -> Phases[None]:
         self._sums = []
         for piece, terms in self._terms.items():
+            # A repeated sum finds no arrivals, and reuses the terms that the first one has received.
             for arrival in self._arrivals.pop(piece, ()):
                 terms[arrival.source] = arrival.payload(rows_device(self._sharded_call.x))
             self._sums.append(self._coder.encode_sum(piece, terms, shares))
@@ -93,6 +94,7 @@ class MessagePath(ShardedPath):
             self._send(payload, self._peers)
         yield from fence(sharded_call.transport, sharded_call.ledger)
 
+        # Decode the own sums while the others are in flight. A missing sum was not finite.
         overflowed = None in self._sums
         for piece, payload in zip(self._own_pieces, self._sums, strict=True):
             if payload is not None:

@@ -44,6 +44,7 @@ class RowPath(ShardedPath):
 
     def scatter(self) -> Phases[None]:
         sharded_call = self._sharded_call
+        # The runs are the ranges of the buffer to encode. All other rows stay blank, and decode to zeros.
         if not sharded_call.takes_part:
             runs = []
         elif sharded_call.encodes_own:
@@ -70,7 +71,7 @@ class RowPath(ShardedPath):
             others = self._contributions.of(self._terms, shares, skipped=self._link.rank)
         terms = Terms(own_term, shares[self._link.rank], *others)
 
-        if self._has_summed:
+        if self._has_summed:  # The encoding needs a blank row, and the first sum has used its own.
             self._memory = self._coder.blank(1, self._device)
         row = [part[-1:] for part in self._memory]
         overflowed = attempt(

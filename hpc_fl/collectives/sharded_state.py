@@ -1,4 +1,8 @@
-"""The state of a sharded reduction: the sums of the own shard, their residual, and their checkpoint form."""
+"""The state of a sharded reduction: the sums of the own shard, their residual, and their checkpoint form.
+
+The owner of a shard acts as its parameter server, so the residual of its sums is named ``server``. With the
+option ``servers``, only the last ranks own shards, and those contribute no buffer.
+"""
 
 from collections.abc import Callable, Mapping
 from copy import copy
@@ -83,7 +87,7 @@ class ShardedState(Compressed):
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""
         shard = self._shards.shard(self._transport.rank)
         sums = self._sums
-        if self.disposable:
+        if self.disposable:  # The sums overwrite the own term, which saves their memory.
             return shard.of(x)
         if isinstance(x, MultiDeviceTensor) or isinstance(sums, MultiDeviceTensor):
             fits = layout_of(sums) == layout_of(shard.of(x))
@@ -94,6 +98,7 @@ class ShardedState(Compressed):
         return self._sums
 
     def _begin_sums(self, x: Tensor) -> Tensor:
+        """Return the memory for the own shard's sums, which their new residual will overwrite."""
         sums = self._allocate_sums(x)
         if self._server is not None:
             self._server.begin(sums, over=True)
@@ -148,7 +153,10 @@ class ShardedState(Compressed):
     @property
     def _saved_owner(self) -> int:
         """The owner whose residual this rank saves in its checkpoints: itself, or a server."""
-        return self._transport.rank + (self._transport.size - self.servers if self.servers else 0)
+        if not self.servers:
+            return self._transport.rank
+        first_server = self._transport.size - self.servers
+        return self._transport.rank + first_server
 
     def _hand_over(self, kept: Tensor | None, *, to_servers: bool) -> Tensor | None:
         """Move the servers' residuals to the ranks that save them, or back. Every rank must call this."""
@@ -161,6 +169,7 @@ class ShardedState(Compressed):
         partner = transport.rank - first_server if is_server else self._saved_owner
         length = np.array([0 if kept is None else len(kept)])
 
+        # A server sends for a checkpoint, and its partner for a restore. The length 0 stands for no residual.
         is_sender = is_server != to_servers
         if is_sender:
             transport.send(length, partner)
@@ -214,5 +223,6 @@ def whole_residual(state: Mapping[str, Tensor], *, mean: bool) -> Tensor:
     if SERVER in state:
         start, ranks = map(int, state[PLACE].tolist())
         shard = whole[start : start + len(state[SERVER])]
+        # A mean with equal weights divides this rank's input by the number of ranks, which alpha undoes.
         shard.add_(torch.empty_like(shard).copy_(state[SERVER]), alpha=ranks if mean else 1)
     return whole

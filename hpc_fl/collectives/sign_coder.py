@@ -82,6 +82,7 @@ class SignCoder(PieceCoder):
         # A peer's term is its sign times its scale, so the sum is
         #     share * own + sum over peers of (scale * peer's share) * sign,
         # and the weighting costs one product for each scale, instead of one for each element.
+        # rows holds the peers' sign bits (terms, bytes), and steps their weighted scales (terms, segments).
         rows = np.array([payload.parts[1] for _, payload in terms])
         steps = np.array([payload.parts[0] * np.float32(shares[rank]) for rank, payload in terms])
         return self._compress(residual, piece, piece.shifted(-self.first), (share, rows, steps))

@@ -1,4 +1,7 @@
-"""The MPI library's allreduce, and the base class and helpers of the allreduces written in Python."""
+"""The MPI library's allreduce, and the base class and helpers of the allreduces written in Python.
+
+To *stage* a device buffer is to copy it to host memory, reduce it there and copy the result back.
+"""
 
 import time
 from abc import ABC, abstractmethod
@@ -71,6 +74,7 @@ class DenseAllreduce:
         self._transport = transport
         self._ledger = ledger
         self._staging = ChunkedStaging(transport)
+        # A test of a buffer. A transport that sums on the GPU needs a host copy only of a split buffer.
         self._needs_staging = is_split if reduces_device_memory(transport) else is_device_buffer
         self._nccl = uses_nccl(transport)
 
@@ -134,15 +138,17 @@ class Algorithm(ABC):
         """Validate the buffer in the calling thread, and return the function that sums it."""
         try:
             array = floats(buffer)
-        except DeviceBufferError:
+        except DeviceBufferError:  # The buffer is not in host memory, so it will be copied there.
             if device_tensor(buffer).dtype != torch.float32:
                 raise unusable_buffer_error(buffer, _NOT_FLOAT32) from None
         else:
+            # A longer host buffer takes the staged path too, because other ranks may cut theirs into chunks.
             if len(array) <= self._staging.chunk:
                 return lambda: self._sum(array)
         return lambda: self._sum_staged(buffer)
 
     def _sum_staged(self, buffer: Tensor) -> None:
+        """Sum a buffer on any device through host memory, chunk by chunk if the algorithm allows that."""
         if self.chunkable:
             self._staging.reduce(buffer, lambda chunk: self._sum(floats(chunk)))
         else:

@@ -137,6 +137,7 @@ class AutoDense:
         return self._chosen[index]
 
     def _measure(self, index: int) -> Mapping[str, float]:
+        """Return the seconds of each algorithm that suits ``SIZES[index]``, MPI's own first (collective)."""
         if self._transport.size == 1:
             return {DenseAllreduce.name: 0.0}
 
@@ -242,6 +243,8 @@ class Choices:
         return self._known[index]
 
     def _next(self, index: int) -> DenseChoice:
+        """Choose the algorithm for ``SIZES[index]``, given the choices for all smaller sizes (collective)."""
+        # On a slow network, the times of the largest size are extrapolated from the size below it.
         if index == len(SIZES) - 1:
             below = self._known[index - 1]
             growth = SIZES[index] / SIZES[index - 1]
@@ -249,7 +252,7 @@ class Choices:
                 return DenseChoice(below.name, {name: growth * took for name, took in below.seconds.items()})
 
         seconds = self._measure(index)
-        default = next(iter(seconds))
+        default = next(iter(seconds))  # The default algorithm is listed first.
         best = min(seconds, key=seconds.__getitem__)
         beats_default = seconds[best] < _MARGINS[index] * seconds[default]
         return DenseChoice(best if beats_default else default, seconds)

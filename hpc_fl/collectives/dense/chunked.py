@@ -58,6 +58,7 @@ class ChunkedStaging:
         flat = device_tensor(buffer).view(-1)
         staged = is_device_buffer(buffer)
         n = flat.numel()
+        # The max gives an empty buffer one empty chunk.
         step = self.chunk if self.cuts(n, staged=staged) else max(n, 1)
         chunks = [flat[start : start + step] for start in range(0, max(n, 1), step)]
         if not staged:
@@ -68,6 +69,7 @@ class ChunkedStaging:
                 self._pipeline(chunks, allreduce)
 
     def _pipeline(self, chunks: Sequence[Tensor], allreduce: Callable[[Tensor], None]) -> None:
+        """Reduce the chunks in order, while the next one is downloaded and the previous one is uploaded."""
         downloads = map(self._download, chunks)
         current = next(downloads, None)
         while current is not None:
@@ -81,6 +83,7 @@ class ChunkedStaging:
             current = following
 
     def _download(self, chunk: Tensor) -> HostMirror:
+        """Start copying a chunk to the host. A narrower dtype first clamps the chunk, to avoid infinities."""
         if self._dtype is not None:
             largest = torch.finfo(self._dtype).max
             chunk.clamp_(-largest, largest)

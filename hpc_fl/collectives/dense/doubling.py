@@ -52,12 +52,13 @@ class Doubling(Algorithm):
 
         active = 1 << (ranks.bit_length() - 1)  # the largest power of two up to ranks
         folded = ranks - active
+        # The first 2 * folded ranks form pairs, of which only the even rank takes part in the doubling.
         if rank >= 2 * folded:
             self._double(array, other, rank - folded, active)
         elif rank % 2:  # This rank is folded into its left neighbour, and only waits for the result.
             self._exchange(sent=array, received=None, rank=rank - 1)
             self._exchange(sent=None, received=array, rank=rank - 1)
-        else:
+        else:  # This rank adds its right neighbour's buffer, doubles for both, and sends the result back.
             self._exchange(sent=None, received=other, rank=rank + 1)
             np.add(array, other, out=array)
             self._double(array, other, rank // 2, active)
@@ -69,6 +70,7 @@ class Doubling(Algorithm):
         distance = 1
         while distance < active:
             partner = place ^ distance
+            # The first places belong to the even ranks of the folded pairs, and the rest to the other ranks.
             partner_rank = 2 * partner if partner < folded else partner + folded
             self._exchange(array, other, partner_rank)
             # Add in rank order, because the sum of two NaNs has the bits of the first.

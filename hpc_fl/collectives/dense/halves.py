@@ -84,6 +84,7 @@ class Halves(Ring):
         self._staging = ChunkedStaging(transport, DTYPES[kind])
         on_one_machine = transport.local_size == transport.size
         self._in_flight = min(ahead, _AHEAD_ON_ONE_MACHINE) if on_one_machine else ahead
+        # Each segment in flight has two buffers of 16-bit floats: one to send from and one to receive into.
         self._slots = np.empty((self._in_flight, 2, segment), np.uint16)
 
     def allreduce_scaled(self, buffer: Tensor, share: float) -> None:
@@ -106,6 +107,7 @@ class Halves(Ring):
         waiting = iter(range(plan.segments))
 
         def begin(outgoing: Bits, incoming: Bits) -> None:
+            """Round the next waiting segment into ``outgoing`` and start its first step, if one is left."""
             item = next(waiting, None)
             if item is not None:
                 segment = array[plan.sent(item)]
@@ -126,10 +128,11 @@ class Halves(Ring):
                 self._consume(array, share, plan, item, incoming)
                 wait_all(send)
                 transfers.popleft()
+                # item + plan.segments is the same segment in the ring's next step.
                 if item + plan.segments < plan.items:
                     # The two buffers swap roles, so that what has arrived is forwarded without a copy.
                     transfers.append(self._transfer(plan, item + plan.segments, incoming, outgoing))
-                else:
+                else:  # The segment has made its last step, so a waiting one takes its buffers.
                     begin(outgoing, incoming)
 
     def _transfer(self, plan: RingPlan, item: int, outgoing: Bits, incoming: Bits) -> _Transfer:
@@ -144,8 +147,9 @@ class Halves(Ring):
         """Add this rank's term to a received partial sum in place, and write any whole sum to ``array``."""
         segment = array[plan.received(item)]
         received = incoming[: len(segment)]
-        if item >= plan.added:
+        if item >= plan.added:  # In the allgather, a whole sum arrives.
             cpu().from_halves(received, self._bf16, segment, len(array) >= STREAMED_FROM)
         else:
+            # The last step of the reduce-scatter completes the sum, whose rounded value also goes to array.
             is_whole = item + plan.segments >= plan.added
             cpu().to_halves(segment, share, received, self._bf16, received, segment if is_whole else None)

@@ -58,6 +58,7 @@ class HierarchicalAllreduce(Algorithm):
             hosts = host_names(transport)
             nodes = [hosts.index(host) for host in hosts]
         local = transport.split(nodes[transport.rank])
+        # The rank at place i of each machine owns slice i, and those ranks form the group ``_across``.
         self._place = local.rank
         self._owners = min(Counter(nodes).values())
         self._across = transport.split(local.rank)
@@ -74,6 +75,7 @@ class HierarchicalAllreduce(Algorithm):
         n = buffer.numel()
         staging = self._staging
         node = self._node
+        # Only on a single machine does every rank own a slice.
         if self._owners < self._transport.size or n <= staging.chunk:
             return None
         if not isinstance(node, SharedNode) or staging.cuts(n, staged=is_device_buffer(buffer)):

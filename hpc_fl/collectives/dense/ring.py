@@ -62,6 +62,7 @@ class RingPlan:
         self.segments = segments
         self.added = (ranks - 1) * segments
         self.items = 2 * self.added
+        # _chunks[chunk][segment] is that segment's slice of the buffer.
         self._chunks = [
             [
                 slice(chunk.start + part.start, chunk.start + part.stop)
@@ -115,6 +116,7 @@ class Ring(Algorithm):
         transport = self._transport
         chunk = -(-n // transport.size)
         # Use several segments per chunk, or neighbours would wait for each other at every step.
+        # The last term asks for up to ``ahead`` segments, as long as each has a quarter of the full length.
         segments = max(1, -(-chunk // self._segment), min(self._ahead, chunk * 4 // self._segment))
         self._ledger.add("allreduce", ring_bytes(n, transport.size, transport.rank, self.itemsize))
         return RingPlan(n, transport.size, transport.rank, segments)
@@ -132,8 +134,9 @@ class Ring(Algorithm):
             receives.append(self._receive(target, left))
             sends.append(self._send(self._source(array, plan, item), right))
 
-        # A segment leaves a step after it arrived, which is ``ahead`` items later or more. It is received
-        # where it was sent from, P - 1 steps earlier: that message is complete by then.
+        # A window of ``ahead`` items is in flight. A segment is forwarded one step after it has arrived, and
+        # a step has at least ``ahead`` items, so it has been added by then. A final sum is received into the
+        # part of ``array`` that was sent P - 1 steps earlier, and that send is complete by then.
         with keep_alive_on_error(self, receives, sends):
             for item in items[:ahead]:
                 begin(item)

@@ -70,7 +70,8 @@ class ShortMean:
         self._finish: Callable[[Any], None] = lambda _: None
         self._close: Callable[[], None] = lambda: None
 
-        if transport.size == 2:
+        # _offset is the position of the record in a message, and _exchange sends and receives all messages.
+        if transport.size == 2:  # A message is the buffer followed by the record.
             self._offset = 4 * n
             other = 1 - transport.rank
             messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
@@ -80,7 +81,7 @@ class ShortMean:
             swap = transport.persistent([(own_message, other)], [(messages[other], other)], _TAG, "no")
             self._exchange = swap.run
             self._close = swap.close
-        else:
+        else:  # A message is only the record, and ``add`` sums the buffers afterwards.
             table = np.zeros((transport.size, _RECORD.size), np.uint8)
             self._offset = 0
             messages = list(table)
@@ -103,6 +104,7 @@ class ShortMean:
         except HpcFlError:
             array = None
         if array is None or array.shape != self._shape or note or not 0 <= weight < math.inf:
+            # This rank still sends its message, which tells the others to take the general path too.
             return self._reduce(array=None, weight=0.0, number=number)
         if isinstance(array, np.ndarray):
             return self._reduce(array, weight, number)
@@ -110,6 +112,7 @@ class ShortMean:
             return self._reduce(host.numpy(), weight, number)
 
     def _reduce(self, array: Floats | None, weight: float, number: int) -> Reduced | None:
+        """Exchange the records and sum ``array``, as in :meth:`allreduce`. None marks an unexpected call."""
         status = _DIFFERENT
         digest = self._signature.digest(number, b"")
         if array is not None:
@@ -134,6 +137,7 @@ class ShortMean:
             if their_digest != digest or status == _DIFFERENT or array is None:
                 return None
             terms.append(their_weight if status == _FINITE else None)
+        # The plan of the previous call is reused while the weights and the excluded ranks stay the same.
         if terms != self._terms:
             self._plan(terms)
         self._finish(array)
@@ -152,6 +156,7 @@ class ShortMean:
             return
 
         # Two ranks have received each other's buffers, so each adds for itself.
+        # pair.mix() sets the own row to the weighted sum of both rows.
         pair = short_row(self._own_row, self._rows[1 - rank][None], shares[rank], [shares[1 - rank]])
         unused = [row for row, share in zip(self._rows, shares, strict=True) if share == 0]
 

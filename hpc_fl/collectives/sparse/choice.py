@@ -67,6 +67,7 @@ class TopKSizes:
         """
         ranks = self.ranks
         selection_bytes = self.sum_bytes(1, worst=worst)
+        # A single node with implausibly many ranks is a simulation, in which each rank stands for a node.
         per_node = 1 if self.per_node == ranks > _FULLEST_NODE else self.per_node
         if scheme == ANY_EXACT:
             scheme = self.host_scheme(worst=worst)
@@ -76,6 +77,7 @@ class TopKSizes:
         rows = Bounded(self.n, self.k, ranks)
         union_bytes = self.sum_bytes(ranks, worst=worst)
         result_bytes = selection_bytes if self.global_k else union_bytes
+        # An owner's row holds its part of the union, or all its sums in dense form if that is shorter.
         padded_sums = min(ENTRY_BYTES * self._union(ranks, worst=worst), 4 * self.n) / ranks
         # The bytes that a rank sends to each other rank, and the bytes of its row in an allgather.
         to_each, gathered = {
@@ -104,26 +106,29 @@ class TopKSizes:
         return min(4 * self.n, 4 * union + expected_index_bytes(union, self.n))
 
     def _union(self, selections: float, *, worst: bool) -> float:
+        """Return the number of distinct indices in so many ranks' selections."""
         return min(self.n, selections * self.k) if worst else expected_union_size(self.k, self.n, selections)
 
     def _doubling_bytes(self, per_node: int, *, worst: bool) -> float:
         """Return :meth:`link_bytes` of doubling for consecutive ranks, whose largest sums leave the node."""
         steps = self.ranks.bit_length() - 1
-        node = np.arange(self.ranks) // per_node
+        node = np.arange(self.ranks) // per_node  # the node of each rank
         core = 1 << steps
         # A rank beyond the power of two sends its selection to a partner, and gets the whole sum back.
         extras = np.count_nonzero(node[core:] != node[: self.ranks - core])
         total = extras * (self.sum_bytes(1, worst=worst) + self.sum_bytes(self.ranks, worst=worst))
+        # In each step, a rank of the core sends the sum of ``distance`` such ranks and their extra ranks.
         for distance in (1 << step for step in range(steps)):
             leaving = np.count_nonzero(node[:core] != node[np.arange(core) ^ distance])
             total += leaving * self.sum_bytes(distance * self.ranks / core, worst=worst)
-        return float(total / (node[-1] + 1))
+        return float(total / (node[-1] + 1))  # the mean over the nodes
 
 
 @lru_cache(1024)
 def resolve_scheme(sizes: TopKSizes, asked: str, *, feedback: bool = True) -> str:
-    """Return the scheme that runs when a top-k sum is ``asked`` for one. ``exact`` stays open on the host.
+    """Return the scheme that runs when a top-k sum is ``asked`` for one.
 
+    On the host, the result may be ``exact``, for which each call chooses the cheapest of :data:`EXACT`.
     ``auto`` is exact until its worst case exceeds both :data:`CHEAP_SHARE` and the bounded sum's bytes.
     Only error feedback can take back what the bounded sum drops.
     """

@@ -85,7 +85,7 @@ def padded_gather(link: RowLink, mine: Selection, contributions: Contributions) 
         yield from ()  # Every rank adds for itself, so nothing more is sent.
         (indices, values), factors = contributions.of(received, shares)
         values = values * factors
-        if sum(shares) <= _SAFE_SHARES:
+        if sum(shares) <= _SAFE_SHARES:  # The second result is the flag for an overflow.
             return (indices, values), torch.zeros(1, dtype=torch.bool)
         return (indices, values), _may_overflow(values)
 
@@ -137,6 +137,7 @@ class _OwnersSum(ABC):
 
     def reduce(self, link: RowLink, mine: Selection, contributions: Contributions) -> Phases[FixedSum]:
         """Sum the ranks' selections, none of which is empty. Every rank must call this."""
+        # Element i lies in block i // P. Its owner is its place in the block, rotated by a hash of the block.
         blocks = mine.indices.long() // self._ranks
         owners = (mine.indices + _rotation(blocks)) % self._ranks
         rows, fits = self._rows_for(link, owners, blocks, mine.values)
@@ -173,6 +174,7 @@ class _OwnersSum(ABC):
         filled = places < starts[1:, None]
         taken = order[places.clamp_(max=k - 1)]
 
+        # An element fits if its place among its owner's is within the row. index_copy_ undoes the sorting.
         has_room = torch.arange(k, device=device) - starts[sorted_owners] < len(slots)
         rows = [blocks[taken].where(filled, slots + self._width).int(), values[taken].where(filled, 0.0)]
         return rows, torch.empty_like(has_room).index_copy_(0, order, has_room)
@@ -186,6 +188,7 @@ class _OwnersSum(ABC):
         for columns in chunks(values.shape[1], max(1, _WRITTEN_AT_ONCE // self._ranks)):
             all_blocks = partial(torch.arange, columns.start, columns.stop, device=values.device)
             blocks = sent_blocks[0][:, columns].long() if sent_blocks else all_blocks()
+            # (ranks, columns): undoing the rotation gives the place of each owner's element in its block.
             indices = blocks * self._ranks + (owner - _rotation(blocks)) % self._ranks
             add_entries(x, indices.view(-1), values[:, columns].reshape(-1))
 
@@ -197,6 +200,7 @@ def _rotation(blocks: Tensor) -> Tensor:
 
 def _largest(sums: Tensor, count: int) -> Rows:
     """Return the row of the ``count`` largest sums, with ascending blocks."""
+    # The kernel overwrites both. If it stops at a NaN, these initial values are still a valid row.
     blocks = torch.arange(count, dtype=torch.int32, device=sums.device)
     largest = sums.new_zeros(count)
     no_residual = None

@@ -60,7 +60,7 @@ class GlobalTopK:
 
         if threshold is not None and _threshold_usable(counts, k):
             return sum_.at(magnitudes >= threshold), counts, sum(sizes)
-        if sum(sizes) <= k:
+        if sum(sizes) <= k:  # The whole sum is selected, so there is no threshold.
             self.threshold = None
             return sum_, sizes, sum(sizes)
         passes, counts = self._exact(magnitudes, k)
@@ -73,6 +73,7 @@ class GlobalTopK:
         equal = np.flatnonzero(magnitudes == self.threshold)
         above, tied = self._peers.allgather(int(passes.sum()), equal.size).T
         # Shards ascend with the rank, so giving ties to lower ranks gives them to lower indices.
+        # cumsum(tied) - tied counts the ties on lower ranks. Each rank takes as many of the rest as it has.
         taken = np.clip(ties - (np.cumsum(tied) - tied), 0, tied)
         passes[equal[: int(taken[self._peers.rank])]] = True
         return passes, (above + taken).tolist()
@@ -90,6 +91,8 @@ class GlobalTopK:
             self._peers.allreduce(counts)
 
             at_least = np.cumsum(counts[::-1])[::-1]  # at_least[d] counts the digits of d or more.
+            # The threshold has the highest digit that ``remaining`` candidates reach. The candidates with a
+            # higher digit are selected, and only those with this digit stay for the next round.
             digit = int(np.flatnonzero(at_least >= remaining)[-1])
             remaining -= int(at_least[digit] - counts[digit])
             magnitudes = magnitudes[digits == digit]
@@ -105,6 +108,7 @@ def allgather_selected(
     Indices must ascend with the rank. Very unequal counts are rebalanced first, so that all ranks send the
     same amount.
     """
+    # Rebalance if a rank holds more than twice an even share, ceil(k / P).
     if max(counts) > 2 * -(-k // peers.size):
         chosen, counts = yield from _rebalance(peers, chosen, counts)
     return (yield from _exchange(peers, [(chosen, peers.others)], chosen, counts))

@@ -53,6 +53,7 @@ class DeviceOutput:
     def flush(self) -> None:
         """Scatter the first terms of all pieces together, then the second terms, and so on."""
         self._buffer.zero_()
+        # Layer j holds the j-th term of every piece. Its indices ascend, so one scatter can add it.
         layers: defaultdict[int, list[SparseVector]] = defaultdict(list)
         for piece, terms in sorted(self._pieces, key=lambda entry: entry[0].start):
             if len(terms) == 1 and len(terms[0]) == len(piece):

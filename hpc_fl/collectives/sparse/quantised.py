@@ -42,7 +42,7 @@ class QuantisedSum(Compressed):
     def __post_init__(self) -> None:
         super().__post_init__()
         ranks = self._transport.size
-        n = 1 << 20
+        n = 1 << 20  # Any long buffer gives about the same ratio.
         # A rank sends its whole payload to each other rank. Under 1-bit, it sends each two shards.
         excess = self.codec.nbytes(n) / (2 * OneBit.rotated().nbytes(n) / ranks)
         if excess > _NOTABLE_EXCESS and ranks > 1 and self._transport.rank == 0:
@@ -85,7 +85,9 @@ class QuantisedSum(Compressed):
     def _peak(self, payload: Payload) -> float:
         """Return a bound on the decoded magnitudes. A deferred sum cannot be checked after it is written."""
         bits = self.codec.bits
+        # Each section of a payload has three parts, of which the scales are the first.
         scales = payload.parts[::3]
+        # The 2^(bits - 1) levels start at the scale, and double after every 2^(bits // 2) of them.
         highest_level = 2.0 ** (2 ** (bits - 1 - bits // 2))
         return float(highest_level * max(float(part.max(initial=0)) for part in scales))
 

@@ -59,6 +59,7 @@ SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
 _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
 _TOO_LARGE: Final = -2
+"""The codes that a rank sends instead of its count: its buffer is not finite, or would overflow the sum."""
 _SHARED_STATE: Final = "agreed"
 _PREPARED_MEMORY: Final = 0.25
 """The most memory that prepared rows may take, as a share of the whole buffer's. They are never freed."""
@@ -111,17 +112,20 @@ class SparseSum(Compressed):
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
         settings = {option: getattr(self, option) for option in options}
+        # The handshake compares the options, and gathers the number of ranks on each rank's node.
         self._per_node = int(max(handshake(self._transport, settings, self._transport.local_size).numbers))
 
         self._growth = 1.0
         self._chosen = self.scheme
         self._peers = Peers(self._transport, self.ledger)
+        # Build the host scheme that was asked for, or else all exact ones, among which each call chooses.
         split = {kind.name: partial(kind, refresh=self.refresh) for kind in (SplitScheme, Regions)}
         makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
         names = [self.scheme] if self.scheme in makers else list(EXACT)
         self._schemes = {name: makers[name](self._peers) for name in names}
         self._choice: dict[object, SparseScheme] = {}
         self._contributions = Contributions()
+        # In two levels: the codec and the length of the first slice, and the number of slices.
         self._first_slice: tuple[Sparse, int, int] | None = None
         self._announces = self._transport.rank == 0
 
@@ -135,6 +139,7 @@ class SparseSum(Compressed):
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
+        # Only a buffer that is too long for int32 indices has several parts.
         parts = [Piece(section.start, section.stop) for section in sections_of(x.numel())]
         if len(parts) == 1:
             left_out = yield from self._reduce_part(x, parts[0], call)
@@ -166,6 +171,7 @@ class SparseSum(Compressed):
             reduce = PaddedSplit(len(part), link.size).reduce
         write, left_out, dropped = yield from reduce(link, selection, self._contributions)
 
+        # The selected elements that are missing from the result return to the next residual.
         if self._residual is not None and dropped is not None:
             next_residual = part.of(self._residual.both()[1])
             add_entries(next_residual, selection.indices, selection.values * dropped * self.decay)
@@ -176,6 +182,7 @@ class SparseSum(Compressed):
         transport = self._transport
         codec = self.codec
         n = x.numel()
+        # Only top-k's padded gather has launches, and only if every rank contributes with error feedback.
         is_plain = self._chosen == PADDED_GATHER and min(call.weights) > 0
         if not (
             is_plain and type(codec) is TopK and isinstance(transport, GroupTransport) and self._residual
@@ -232,6 +239,7 @@ class SparseSum(Compressed):
             indices, values = (as_tensor(array).to(failed.device) for array in selected)
             return Selection(indices, values, failed)
 
+        # All rows of top-k have k entries. The padded split accepts any length but 0.
         count = codec.most(len(part)) if type(codec) is TopK else 1
         indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
         return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
@@ -239,6 +247,7 @@ class SparseSum(Compressed):
     def _reduce_on_host(
         self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
     ) -> Phases[tuple[int, ...]]:
+        """Sum the selections of a part as messages in host memory. Return the excluded ranks."""
         rank = self._transport.rank
         output = output_for(x if len(part) == x.numel() else part.of(x))
         selected, code = self._selected(codec, x, part, call)
@@ -247,8 +256,10 @@ class SparseSum(Compressed):
             raise sum_overflow_error()
         left_out = tuple(sender for sender, count in enumerate(counts) if count == _NOT_FINITE)
 
+        # An excluded rank counts as having selected nothing.
         sizes = tuple(max(0, count) for count in counts)
-        load = SparseCall(len(part), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
+        keep = max(sizes) if self.global_k else None
+        load = SparseCall(len(part), sizes, call.number, self._growth, keep)
         if not any(load.counts):
             self._write(part.of(x).zero_)
             return left_out
@@ -261,8 +272,10 @@ class SparseSum(Compressed):
         )
         self._write(output.flush)
 
+        # The overlap of this call's selections guides the next call's choice of a scheme.
         if union is not None:
             self._growth = growth_exponent(union, load.most, load.ranks)
+        # A global top-k drops some selected elements from the result, which then return to the residual.
         if self._residual is not None and len(selected) and (self.global_k or type(scheme) is Regions):
             # A deferred write runs after the next residual has been stored as the current one.
             next_residual = part.of(self._residual.both()[0 if self._in_place else 1])
@@ -270,9 +283,13 @@ class SparseSum(Compressed):
         return left_out
 
     def _gather_counts(self, code: int) -> list[int]:
-        """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
+        """Return each rank's ``code``: its number of selected elements, or a negative error code.
+
+        The message also has a hash of the shared state. If that differs between the ranks, as it may after a
+        restore, all reset the state.
+        """
         shared = self._shared_state()
-        digest = crc32(struct.pack(f"{len(shared)}d", *shared)) >> 1
+        digest = crc32(struct.pack(f"{len(shared)}d", *shared)) >> 1  # 31 bits, so that a word fits int64
         # The upper half of a word is the digest. The lower half is the code, offset so as not to be negative.
         words = self._peers.allgather((digest << 32) + code - _TOO_LARGE).ravel().tolist()
         if not min(words) >> 32 == digest == max(words) >> 32:
@@ -340,6 +357,7 @@ class SparseSum(Compressed):
         return roll_back
 
     def _shared_state(self) -> list[float]:
+        """Return the state that all ranks share: the growth exponent, and then that of the split scheme."""
         split = [scheme for scheme in self._schemes.values() if isinstance(scheme, SplitScheme)]
         return [self._growth, *(number for scheme in split for number in scheme.shared_state())]
 
@@ -359,6 +377,7 @@ def _prepare_selection(
     segment = Piece(0, 0)
     slot = Piece(0, 0)
     for number, length in enumerate(lengths_of(codec.segments, len(x))):
+        # segment is the next range of x, and slot the range of the row that its selection fills.
         segment = Piece(0, length).shifted(segment.stop)
         slot = Piece(0, codec.amount(length)).shifted(slot.stop)
         inputs = map(segment.of, (x, residual.now[RESIDUAL], residual.new[RESIDUAL]))

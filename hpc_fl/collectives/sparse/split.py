@@ -70,7 +70,9 @@ class SplitScheme(SparseScheme):
         union = load.union(load.ranks)
         spread = union if load.keep is None else min(union, load.keep)
         nbytes = sparse_size(load.most, load.n) + sparse_size(spread, load.n)
+        # A rank sends two messages to each other rank. A global top-k adds collectives of log2(P) steps each.
         rounds = 2 * others + (0 if load.keep is None else ROUNDS * load.ranks.bit_length())
+        # A rank merges its shard's elements in a tree of depth log2(P), and then writes the whole result.
         touched = load.most * load.ranks.bit_length() / load.ranks + spread
         return link.seconds(rounds, others * nbytes / load.ranks) + TOUCH * touched
 
@@ -85,6 +87,7 @@ class SplitScheme(SparseScheme):
         turns = list(
             zip(*(equal_parts(shard.start, shard.stop, pieces_per_shard) for shard in shards), strict=True)
         )
+        # For each turn: a function that sums the own piece, and the sends in flight.
         scattered = [self._scatter(mine, pieces, load) for pieces in turns]
         peers = self._peers
         sums = []
@@ -140,6 +143,7 @@ class SplitScheme(SparseScheme):
             places = [rank * len(mine) // load.ranks for rank in range(1, load.ranks)]
             totals[:] = [*mine.indices[places].tolist(), 1]
         self._peers.allreduce(totals)
+        # If no rank has selected anything, the shards get equal lengths.
         if not totals[-1]:
             return [piece.start for piece in equal_parts(0, load.n, load.ranks)[1:]]
         return [int(total / totals[-1]) for total in totals[:-1].tolist()]

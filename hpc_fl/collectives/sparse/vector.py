@@ -79,6 +79,7 @@ class SparseVector:
 
     def cut(self, pieces: Sequence[Piece]) -> list[SparseVector]:
         """Return one vector per piece, with indices relative to the start of the piece."""
+        # The edges alternate: the first entry of a piece, and the entry after its last.
         edges = self.edges([bound for piece in pieces for bound in (piece.start, piece.stop)])
         return [
             SparseVector.made(
@@ -93,6 +94,7 @@ class SparseVector:
 
     def plus(self, other: SparseVector) -> SparseVector:
         """Return the element-wise sum with ``other``."""
+        # A dense operand has all indices already, so nothing needs to be merged.
         if len(self) == self.n or len(other) == self.n:
             dense, rest = (self, other) if len(self) == self.n else (other, self)
             values = dense.values.copy()

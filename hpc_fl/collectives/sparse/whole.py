@@ -66,6 +66,7 @@ class Gather(SparseScheme):
                 progress(sends)
         yield from peers.fence()
 
+        # Merging the terms gives the union's size and the input of a global top-k. Other calls skip it.
         count_union = load.keep is not None or load.number % _COUNT_EVERY == 0
         sums: list[SparseVector] = []
         finite = True
@@ -98,10 +99,10 @@ class SparseDoubling(SparseScheme):
     def seconds(load: SparseCall, link: Link) -> float:
         steps = load.ranks.bit_length() - 1
         unions = [load.union(1 << step) for step in range(steps)]
-        if 1 << steps != load.ranks:
+        if 1 << steps != load.ranks:  # An extra rank sends its selection, and receives the whole sum.
             unions += [load.most, load.union(load.ranks)]
         nbytes = sum(sparse_size(union, load.n) for union in unions)
-        # A step begins when the one before has come: its latency is not hidden by another message's.
+        # Each step waits for the previous step's message, so their latencies add up.
         return link.seconds(len(unions), nbytes) + TOUCH * (2 * sum(unions) + load.union(load.ranks))
 
     def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
@@ -109,6 +110,7 @@ class SparseDoubling(SparseScheme):
         core = 1 << (peers.size.bit_length() - 1)  # the largest power of two up to the number of ranks
         is_extra = peers.rank >= core
         has_extras = core < peers.size
+        # The extra rank whose partner this rank is, as a list of one or none.
         extra = [peers.rank + core] if peers.rank + core < peers.size else []
         sum_: SparseVector | None = SparseVector.made(mine.n, mine.indices, mine.values)
 
