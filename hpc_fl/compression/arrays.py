@@ -60,6 +60,7 @@ def as_array(x: Any, what: str = "buffer") -> Array:
     if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
         raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
 
+    # The tensor is on a GPU. The first tests save the call of why_no_cupy once CuPy has been imported.
     if (sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy():
         return TensorArray(x)
     with on_device(x):
@@ -122,6 +123,7 @@ def move_like(part: Array, like: Array) -> Array:
         return part if part.flags.aligned else part.copy()
     if describe_location(part) == describe_location(like):
         return part
+    # The part is on the host or on another GPU.
     return upload(download([part]), like)[0]
 
 
@@ -145,6 +147,7 @@ def set_elements(tensor: Tensor, indices: Array, values: Tensor | int) -> None:
         values: One value for each index, or one number for all.
     """
     indices = as_tensor(indices)
+    # For each device: its part of the tensor, the range of ``values`` for it, and the indices in that part.
     groups = [(tensor, slice(None), indices)]
     if isinstance(tensor, MultiDeviceTensor):
         groups = list(split_indices(tensor, indices.cpu().numpy()))
@@ -166,6 +169,7 @@ def all_finite(array: Array) -> bool:
     if type(array) is Tensor and array.is_cpu and array.dtype is torch.float32:
         host = array.detach().numpy()
     if type(host) is np.ndarray and host.dtype == np.float32 and host.ndim == 1 and host.flags.c_contiguous:
+        # Without a second term and an output, this kernel only tests its input.
         return bool(cpu().scale_add(host, 1.0, None, None, False))
 
     tensor = as_tensor(array)

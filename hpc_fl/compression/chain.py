@@ -84,6 +84,7 @@ class Chained(KernelCodec):
         site = validation_site(payload, like)
         indices = read_indices(coding, move_like(index_part, site), k, payload)
         values = backend_of(site).empty(k, "float32")
+        # The remaining parts are an ordinary payload of k values.
         cls.inside[codec].read(Payload(codec, k, tuple(value_parts), tuple(meta)), values).into(values)
         require_values(values, payload)
         return sparse_reading(*move_all_like([indices, values], like))

@@ -54,6 +54,7 @@ class Chunks(ChunksSpec, KernelCodec):
     def _most_unary(self, n: int) -> int:
         """Return an upper bound on the bytes of the unary codes, reached with one large gap per chunk."""
         low = low_bits(self.size, self.keep)
+        # Each element takes a set bit, and a zero for every 2^low elements that are skipped before it.
         zeros = n // self.size * (self.size >> low) + (n % self.size >> low)
         return -(-(selected_count(n, self.size, self.keep) + zeros) // 8)
 
@@ -69,6 +70,7 @@ class Chunks(ChunksSpec, KernelCodec):
 
         # Each unary code ends in a set bit, so the codes together are a bit mask.
         set_bits = steps.cumsum(dtype="int32") - 1
+        # The mask ends with the byte of its last set bit.
         unary_bytes = (int(set_bits[-1]) + 8) // 8 if n else 0
         unary = backend.empty(unary_bytes, "uint8")
         backend.encode_mask(set_bits, unary)
@@ -78,6 +80,7 @@ class Chunks(ChunksSpec, KernelCodec):
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
         indices, values = cls._entries(payload, like)
         backend_of(values).check()
+        # The padding has the value 0.
         nonzero = values != 0
         return sparse_reading(indices[nonzero], values[nonzero])
 
@@ -92,7 +95,8 @@ class Chunks(ChunksSpec, KernelCodec):
     def _read_without_waiting(cls, payload: Payload, like: Array) -> Reading:
         """Read a received payload for a GPU. Its next ``check()`` reports gaps that lead beyond a chunk.
 
-        Removing the padding would wait for the GPU. It is added instead, with the value 0, as such gaps are.
+        Removing the padding would wait for the GPU. Its entries have the value 0, as have those of invalid
+        gaps, so they are clamped into the buffer and added with the others.
         """
         indices, values = map(as_tensor, cls._entries(payload, like))
         indices.clamp_(0, payload.n - 1)
@@ -120,8 +124,10 @@ class Chunks(ChunksSpec, KernelCodec):
         require_scales(scales, payload)
         k = selected_count(n, codec.size, codec.keep)
         is_uploaded = site is HOST and module_of(like) is not np
-        if is_uploaded and (count := int.from_bytes(unary.tobytes()).bit_count()) != k:
-            raise Refusal.MASK_BITS(count, k, 8 * unary.size)
+        if is_uploaded:  # Counting the set bits on the host saves waiting for the GPU's check below.
+            count = int.from_bytes(unary.tobytes()).bit_count()
+            if count != k:
+                raise Refusal.MASK_BITS(count, k, 8 * unary.size)
 
         # The decoded indices and values have eight times the payload's bytes, so a GPU decodes them itself.
         scales, codes, unary = move_all_like([scales, codes, unary], like)

@@ -253,6 +253,7 @@ def encode_with_residual(inputs: Inputs, codec: Codec, encode: Callable[[Array],
         return encode(inputs.g)
     c = _sum(inputs.g, inputs.e, inputs.c)
     payload = encode(c)
+    # The new residual is g + e minus what the payload decodes to.
     codec.read(payload, c).add(-1.0, c)
     return payload
 

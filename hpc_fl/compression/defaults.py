@@ -29,6 +29,7 @@ class Defaults(NamedTuple):
     def options(self, name: str, given: Mapping[str, object]) -> dict[str, Any]:
         """Return the options that the codec ``name`` gets beside those ``given``."""
         kind = SPECS.get(name, Spec)
+        # 1-bit gets this interface's block, unless the caller has chosen a block or segments.
         if kind.has_rotated_form and self.block is not None and not {"block", "segments"} & given.keys():
             return {"block": self.block}
         if issubclass(kind, SparsitySpec) and "ratio" not in given and given.get("k") is None:

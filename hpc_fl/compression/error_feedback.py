@@ -64,6 +64,7 @@ class ErrorFeedback:
         self._kept: dict[int, Kept] = {}
         self._spares: dict[Hashable, list[Tensor]] = {}
         self._replaced: tuple[int, Kept] | None = None
+        """The party of the last call and its state before that call, which :meth:`take_back` restores."""
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
         """Encode a party's update plus its residual, and store the new residual on the update's devices.
@@ -83,6 +84,7 @@ class ErrorFeedback:
             return self._encode(party_id, self.codec.at(round_, party_id), as_tensor(array))
 
     def _encode(self, party_id: int, codec: Codec, x: Tensor) -> Payload:
+        """Run :meth:`encode`. New state goes to spare buffers, so the old state survives an error."""
         stored = self._kept.get(party_id, {})
         kept = {name: _placed(tensor, x) for name, tensor in stored.items()}
         stored.update(kept)  # Release restored copies that are on other devices.
@@ -101,6 +103,7 @@ class ErrorFeedback:
             self._recycle(spare, new_velocity)
             raise
 
+        # A lossless codec has no residual, and has not used the spare buffer.
         self._recycle(None if "residual" in new_state else spare)
         self._replaced = party_id, stored
         new_state = apply_decay(new_state, self._decay)
@@ -163,6 +166,7 @@ class ErrorFeedback:
         return torch.add(x, velocity, alpha=self._momentum, out=self._spare(x))
 
     def _spare(self, x: Tensor) -> Tensor:
+        """Return an uninitialised buffer like ``x``, a recycled one if possible."""
         spares = self._spares.get(_placement(x))
         return spares.pop() if spares else torch.empty_like(x)
 
@@ -180,4 +184,5 @@ def _placed(state: Tensor, x: Tensor) -> Tensor:
 
 
 def _placement(x: Tensor) -> Hashable:
+    """Return the length and the device of each part of ``x``, by which spare buffers are matched."""
     return tuple((part.numel(), part.device) for part in parts_of(x))

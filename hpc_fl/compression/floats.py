@@ -138,6 +138,7 @@ class Half(Codec):
         bits = narrow.view("uint16")
         exponent = np.uint16(cls.exponent)
         pieces = chunks(payload.n, CHUNK if isinstance(bits, np.ndarray) else _DEVICE_CHUNK)
+        # A NaN or an infinity has all exponent bits set.
         finite = not any((bits[piece] & exponent == exponent).any() for piece in pieces)
         require(finite, payload, "a value is not finite")
 

@@ -32,6 +32,7 @@ class HostCodec:
     codec: Codec
 
     def __getattr__(self, name: str) -> Any:
+        # self.codec would recurse here while a copy or an unpickled object has no attributes yet.
         return getattr(object.__getattribute__(self, "codec"), name)
 
     def __repr__(self) -> str:
@@ -45,6 +46,7 @@ class HostCodec:
 
     def encode_keeping(self, x: Tensor, kept: Kept | None, spare: Tensor) -> tuple[Payload, Kept]:
         host = x.cpu()
+        # An empty state or None is passed as it is. The new residual is copied back to the devices of spare.
         payload, state = self.codec.encode_keeping(host, kept and _copies(kept), torch.empty_like(host))
         return payload, {
             name: spare.copy_(tensor) if name == "residual" else tensor for name, tensor in state.items()

@@ -127,6 +127,7 @@ class LowRank(LowRankSpec, Codec):
             if old_factors.size != size:
                 raise CodecError(f"factors: {old_factors.size} floats kept, this codec has {size}")
             start = torch.empty(size, dtype=torch.float32, device=factor_device(inputs.g))
+            # _factorise overwrites its start, and the old state must stay valid in case of an error.
             start.copy_(as_tensor(old_factors))
         return encode_with_residual(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
 
@@ -187,7 +188,8 @@ class LowRank(LowRankSpec, Codec):
             if block.sent(self.rank) >= block.size:  # Factors would save nothing.
                 block = Block(start, block.size, 0)
             if not block.columns and blocks and not blocks[-1].columns:
-                block = Block(blocks[-1].start, blocks.pop().rows + block.rows, 0)
+                previous = blocks.pop()
+                block = Block(previous.start, previous.rows + block.rows, 0)
             blocks.append(block)
             start += prod(shape)
         return tuple(blocks)
@@ -203,6 +205,7 @@ class LowRank(LowRankSpec, Codec):
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
+        # An empty meta gives the rank 0, which is refused below.
         rank, *sizes = payload.meta or (0,)
         valid = rank > 0 and len(sizes) % 2 == 0 and all(rows > 0 for rows in sizes[::2])
         require(valid, payload, "rank, then rows and columns of each block expected as meta")
@@ -233,7 +236,10 @@ class LowRank(LowRankSpec, Codec):
 
 def factor_device(buffer: Array) -> torch.device:
     """Return the device for the factors of a buffer: its own, or the host if it is split across devices."""
-    if isinstance(buffer, np.ndarray) or isinstance(tensor := as_tensor(buffer), MultiDeviceTensor):
+    if isinstance(buffer, np.ndarray):
+        return torch.device("cpu")
+    tensor = as_tensor(buffer)
+    if isinstance(tensor, MultiDeviceTensor):
         return torch.device("cpu")
     return tensor.device
 
@@ -283,6 +289,7 @@ def _factors(piece: Tensor, block: Block, r: int) -> tuple[Tensor, Tensor]:
 
 
 def _blocks_of(sizes: Sequence[int]) -> Iterator[Block]:
+    """Yield the consecutive blocks of a payload's meta: rows, columns, rows, columns, and so on."""
     start = 0
     for rows, columns in zip(sizes[::2], sizes[1::2], strict=True):
         block = Block(start, rows, columns)

@@ -55,6 +55,7 @@ class Nearest(NamedTuple):
         """Raise WireError if a scale of the payload would not decode to finite values."""
         magnitudes = scales
         if self.width in STEP_UNITS:  # A geometric scale has the sign bit, and the spacing in its last bits.
+            # Both are cleared where the sign bit is set.
             magnitudes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
         # The bits of negative and non-finite scales are larger still.
         in_range = not scales.size or int(magnitudes.max()) <= LARGEST_SCALE
@@ -62,6 +63,8 @@ class Nearest(NamedTuple):
 
     def read(self, payload: Payload, like: Array) -> Reading:
         """Return :meth:`Codec.read` of the payload."""
+        # The kernel computes out = weight * base + factor * (the sum of its rows), and gets one row here. Its
+        # arguments after the scales are shares, width, factor, base, weight, out and key.
         scales, codes = (part.reshape(1, part.size) for part in self.parts(payload, like))
 
         def add(weight: float, out: Array) -> None:

@@ -80,6 +80,7 @@ class Payload:
         size = sum(body.nbytes for body in bodies)
         fields = (_MAGIC, _VERSION, self.codec, len(parts), len(self.meta), self.n, size)
 
+        # The checksum runs over the header with 0 in its own field, the table, and the bodies.
         checksum = crc32(table, crc32(_HEADER.pack(*fields, 0)))
         for body in bodies:
             checksum = crc32(body, checksum)
@@ -167,6 +168,7 @@ class Frame(Payload):
         return self.memory.data[: len(self.head)] == self._signed_head()
 
     def _signed_head(self) -> bytes:
+        """Return the bytes before the body, with the checksum of the current body filled in."""
         checksum = crc32(self.memory.data[len(self.head) : self.size], crc32(self.head))
         return self.head[:_CHECKSUM_AT] + _CHECKSUM.pack(checksum) + self.head[_HEADER.size :]
 

@@ -65,6 +65,7 @@ class RandomK(RandomKSpec, KernelCodec):
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         payload = encode_with_residual(inputs, self, self._payload)
+        # Without error feedback, scaling by n / k makes the expected value that of the input.
         if self.unbiased and payload.n and inputs.c is None:
             (values,) = payload.parts
             with np.errstate(over="ignore"):

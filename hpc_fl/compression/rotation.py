@@ -77,6 +77,7 @@ class Rotation:
     @cached_property
     def _matrix(self) -> Tensor:
         """The orthogonal matrix of the blocks that the kernel does not cover."""
+        # Sylvester's construction doubles the matrix until it has the block's size.
         hadamard = np.ones((1, 1))
         while len(hadamard) < self._size:
             hadamard = np.block([[hadamard, hadamard], [hadamard, -hadamard]])

@@ -42,9 +42,11 @@ def codec_for(codec: S, start: int, stop: int, n: int) -> S:
         options = replace(options, sparsifier=codec_for(codec.sparsifier, start, stop, n))
     elif isinstance(codec, SparsitySpec) and codec.k:
         k = codec.amount(n)
-        # A range without a share would keep its residual for ever.
+        # The shares of consecutive ranges add up to k. A range gets at least 1, because without any share it
+        # would keep its residual for ever.
         options = replace(options, k=min(stop - start, max(1, k * stop // n - k * start // n)))
     elif getattr(codec, "segments", None):
+        # Cut the segments at the ends of the range, and drop those that lie outside it.
         ends = accumulate(lengths_of(options.segments, n), initial=0)
         clipped_ends = sorted({min(max(end, start), stop) for end in ends})
         lengths = tuple(last - first for first, last in pairwise(clipped_ends))
@@ -132,6 +134,7 @@ def _split(payload: Payload) -> list[tuple[slice, Payload]]:
     pieces = []
     require(payload.n <= len(meta) * signature.MAX_N, payload, "its meta list too few sections")
     for section in sections_of(payload.n):
+        # A section's meta starts with its number of parts and its number of further meta.
         complete = len(meta) >= 2 and meta[0] <= len(parts) and meta[1] <= len(meta) - 2
         require(complete, payload, f"the section from element {section.start} is incomplete")
 

@@ -47,6 +47,7 @@ def as_matrix(flat: Tensor, columns: int, device: torch.device) -> Matrix:
     for span, part in spans_of(flat):
         done = 0
         while remaining := len(part) - done:
+            # The next tile is all the whole rows that are left, or else a part of one row.
             row, column = divmod(span.start + done, columns)
             width = min(columns - column, remaining)
             height = remaining // columns if width == columns else 1
@@ -58,7 +59,7 @@ def as_matrix(flat: Tensor, columns: int, device: torch.device) -> Matrix:
 
 def mm(a: Matrix, b: Matrix, out: Matrix) -> None:
     """Compute ``out = a @ b``, where at most one of the three is tiled."""
-    if isinstance(b, TiledMatrix):
+    if isinstance(b, TiledMatrix):  # (a @ b)^T = b^T @ a^T puts the tiled matrix first.
         mm(b.t(), a.t(), out.t())
     elif isinstance(a, TiledMatrix):
         assert isinstance(out, Tensor)

@@ -90,6 +90,7 @@ class CheckedBackend(Backend):
         self.name = backend.name
         for name in ("empty", "check"):
             setattr(self, name, getattr(backend, name))
+        # Each kernel is replaced by a function that validates its arguments first.
         for name, signature in SIGNATURES.items():
             setattr(self, name, partial(self._call, getattr(backend, name), signature, take))
 

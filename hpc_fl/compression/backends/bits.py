@@ -218,6 +218,7 @@ class BitKernels:
 
 def pack_codes(code: Array, width: int) -> Array:
     """Pack one-byte codes into ``width`` bits each, padded with zeros to a multiple of 8 codes."""
+    # (codes, width): a row holds the bits of one code, the lowest first.
     planes = np.zeros((-(-len(code) // 8) * 8, width), np.uint8)
     planes[: len(code)] = (code[:, None] >> np.arange(width, dtype=np.uint8)) & np.uint8(1)
     return np.packbits(planes.reshape(-1), bitorder="little")
@@ -263,6 +264,7 @@ def uniform(key: int, start: int, stop: int) -> NDArray[np.float32]:
     x *= np.uint32(0x846CA68B)
     x ^= x >> np.uint32(16)
 
+    # Each hash gives two numbers. With an odd start, the first belongs to the element before the range.
     halves = np.stack([x & np.uint32(0xFFFF), x >> np.uint32(16)], axis=1).reshape(-1)
     drawn = halves[start % 2 :][: stop - start]
     return (drawn.astype(np.float32) + np.float32(0.5)) * np.float32(2.0**-16)

@@ -116,10 +116,12 @@ class ChunkKernels:
             values = x[taken]
             slot = slice(first, first + k)
 
+            # Quantise the selected values. x is a view of total, which thereby becomes the next residual.
             scales[chunk] = scale = _fit_scale(np.abs(values), bits)
             level = _levels(np.abs(values), scale, bits)
             x[taken] -= np.copysign(_values(level, scale, bits), values)
 
+            # Build each code from the gap's low bits, the sign and the level. Padding has only a gap.
             padding = len(x) + np.arange(k - len(taken))
             gaps = np.diff(np.append(taken, padding), prepend=-1) - 1
             unpacked_codes[slot] = (gaps & ((1 << low) - 1)) << bits
@@ -128,6 +130,7 @@ class ChunkKernels:
             unpacked_codes[first : first + len(taken)] |= level | sign_bits
             first = slot.stop
 
+        # Expand each code to its bits + low bits, the lowest first, and pack them all into bytes.
         codes[:] = np.packbits(
             ((unpacked_codes[:, None] >> np.arange(bits + low)) & 1).reshape(-1), bitorder="little"
         )
@@ -157,6 +160,7 @@ class ChunkKernels:
         low = low_bits(size, keep)
         planes = np.unpackbits(codes, count=len(ones) * (bits + low), bitorder="little")
         code = (planes.reshape(-1, bits + low).astype(np.int64) << np.arange(bits + low)).sum(1)
+        # A gap's high bits are the number of zeros before its set bit. Its low bits are the top of its code.
         gaps = ((np.diff(ones.astype(np.int64), prepend=-1) - 1) << low) + (code >> bits)
         level = code & ((1 << (bits - 1)) - 1)
         negative = ((code >> (bits - 1)) & 1) == 1
@@ -183,6 +187,7 @@ def _fit_scale(magnitudes: NDArray[np.float32], bits: int) -> np.float32:
     scale = magnitudes.min()
     for _ in range(_FIT_ITERATIONS):
         f = _factors(_levels(magnitudes, scale, bits), bits).astype(np.float64)
+        # accumulate adds in index order, as the compiled kernels do. sum would add pairwise.
         scale = np.float32(np.add.accumulate(magnitudes * f)[-1] / np.add.accumulate(f * f)[-1])
     return np.float32(scale)
 

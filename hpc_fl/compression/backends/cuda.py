@@ -2,6 +2,11 @@
 
 Only :meth:`Cuda.check` and the calls that return an int synchronise with the device. Workspaces are allocated
 once per purpose, thread and stream, and then reused.
+
+Each method builds the arguments of its CUDA kernels in the order of their parameters, and computes the number
+of blocks with :func:`_parts`. As in the reference, g is the update, e the error-feedback residual and c the
+memory for the next one. Kernels that compact their output get a zeroed ``state``: a counter that numbers the
+blocks' tiles, followed by one word per tile for a prefix sum across the blocks.
 """
 
 import threading
@@ -73,6 +78,7 @@ class Cuda:
         tiles = _parts(g.size, TILE)
         emits = _parts(g.size, ITEMS)
 
+        # The workspace holds struct TopK, and then the prefix sums of topk_collect and of topk_emit.
         state = self._zeros("topk", TOPK_WORDS + tiles + emits)
         collected = state[TOPK_WORDS:]
         emitted = state[TOPK_WORDS + tiles :]
@@ -81,11 +87,15 @@ class Cuda:
         candidates = self._memory("values", size, "float32")
         least = self._next_hint(hint)
 
+        # The kernel reads a hint on the GPU itself, because converting it to a float would wait for the GPU.
         hint_on_device = isinstance(hint, type(g)) and hint.dtype == "float32"
         device_hint = hint if hint_on_device else None
         host_hint = _float32(0) if hint_on_device else _float32(float(hint))
 
+        # 1. Estimate a magnitude that a few more than k elements exceed.
         self._run("topk", "topk_sample", 1, (g, e, n, k, host_hint, device_hint, state), SAMPLE_THREADS)
+
+        # 2. Compute c = g + e, and list the candidates that reach the estimate.
         collect_args = (
             g,
             e,
@@ -100,9 +110,13 @@ class Cuda:
             self._status(),
         )
         self._run("topk", "topk_collect", tiles, collect_args)
+
+        # 3. Find the k-th magnitude by radix selection, with one launch for each of its three digits.
         for level in range(3):
             args = (np.int32(level), candidates, g, e, c, state)
             self._run("topk", "topk_digit", min(emits, self._launcher.resident), args)
+
+        # 4. Write the selected elements, and zero them in c.
         emit_args = (candidate_indices, candidates, g, e, c, k, indices, values, least, state, emitted)
         self._run("topk", "topk_emit", min(emits, self._launcher.resident), emit_args)
         return least
@@ -120,6 +134,7 @@ class Cuda:
         n = np.int64(g.size)
         segments = np.int64(scales.size)
         chunks = _parts(g.size, CHUNK)
+        # The magnitudes are summed for each pair of a chunk and a segment that overlap.
         sums = self._memory("sums", chunks + scales.size, "float64")
         args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
         self._run("sign", "sign_pack", _parts(chunks, WARPS), args)
@@ -130,7 +145,8 @@ class Cuda:
         self._run("sign", "sign_scales", _parts(scales.size, per_block), scale_args)
 
     def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
-        _, _, c, bounds, _, scales = rest
+        _, _, c, bounds, _, scales = rest  # e, e_scales, c, bounds, bits, scales
+        # The sum is written to c if there is one, and add_sign then encodes it in place.
         total = self.empty(g.size, "float32") if c is None else c
         terms = g, _float32(weight), rows, steps, np.int64(rows.shape[0])
         args = (*terms, np.int64(g.size), bounds, np.int64(scales.size), total)
@@ -191,6 +207,7 @@ class Cuda:
     def scatter_add(self, indices: Array, values: Array, weight: float, out: Array) -> None:
         k = np.int64(indices.size)
         n = np.int64(out.size)
+        # The first kernel validates all entries. The second adds nothing if one of them was invalid.
         check_result = self._zeros("scan", 1)
         grid = _parts(indices.size, THREADS)
         self._run("sparse", "sparse_check", grid, (indices, values, k, n, check_result))
@@ -228,6 +245,7 @@ class Cuda:
         block_size = np.int64(block)
 
         if block <= SMALL_BLOCK:
+            # A lane holds 8 elements at a time. A block's lanes are rounded up to a power of two.
             lanes = min(32, 1 << (block // 8 - 1).bit_length())
             args = (g, e, c, n, bits, np.int32(block), np.int32(lanes), random_key, codes, scales, status)
             self._run("quantize", "quantize_small", _parts(scales.size, WARPS * (32 // lanes)), args)
@@ -270,6 +288,7 @@ class Cuda:
 
     def scale_add(self, x: Array, weight: float, y: Array, out: Array, _streams: int) -> int:
         status = self._status()
+        # The kernel sets the status's result word to 1 if x is not finite.
         self._launcher.zero(status[-1:])
         args = (x, _float32(weight), y, out, np.int64(x.size), status)
         self._run("dense", "dense_scale_add", _parts(x.size, ITEMS), args)
@@ -325,6 +344,7 @@ class Cuda:
     def decode_gaps(self, code: Array, n: int, indices: Array) -> None:
         tiles = _parts(code.size, ITEMS)
         state = self._zeros("scan", GAPS_WORDS + 2 * tiles)
+        # After struct Gaps come two prefix sums: the number of gaps, and the index that they lead to.
         counts = state[GAPS_WORDS:]
         sums = state[GAPS_WORDS + tiles :]
         size = np.int64(code.size)

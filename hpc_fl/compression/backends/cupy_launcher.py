@@ -116,6 +116,7 @@ class CupyLauncher:
         return partial(self._function(file, kernel), (grid,), (block,), arguments, stream=stream)
 
     def _function(self, file: str, kernel: str) -> Any:
+        """Return a kernel on the current GPU, and compile or load its file at the first use."""
         device = self._cupy.cuda.runtime.getDevice()
         function = self._kernels.get((device, kernel))
         if function is None:

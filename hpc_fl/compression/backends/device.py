@@ -53,13 +53,15 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     cupy = __import__("cupy")  # Unlike sys.modules, this waits if another thread is still importing it.
     cupy_stream = cupy.cuda.get_current_stream(index)
     pointer = torch.cuda.current_stream(index).cuda_stream
-    if cupy_stream.ptr == pointer:
+    if cupy_stream.ptr == pointer:  # Both libraries use one stream already, so only the GPU may differ.
         return _UNCHANGED if torch.cuda.current_device() == index else torch.cuda.device(index)
 
     if (index, pointer) not in _streams:
         with torch.cuda.device(index):
             _streams[index, pointer] = cupy.cuda.Stream.from_external(_StreamHandle(pointer))
 
+    # Events are needed for a CuPy array, unless CuPy's stream is one of torch's that this function has set.
+    # On CuPy's default stream, an array that borrows its memory through DLPack is a tensor's view: no events.
     needs_events = isinstance(x, cupy.ndarray) and cupy_stream is not _streams.get((index, cupy_stream.ptr))
     if needs_events and not cupy_stream.ptr:  # CuPy does not export the class of the memory that it borrows.
         needs_events = type(x.data.mem).__name__ != "DLPackMemory"

@@ -139,4 +139,5 @@ class FixedPointKernels:
 
 def _factors(first: int, count: int, exponents: Array, scales: Array) -> NDArray[np.float32]:
     """Return the factor of each value of a part."""
+    # The table starts at the exponent -128. The part may begin in the middle of its first block.
     return np.repeat(scales[exponents.astype(np.intp) + 128], BLOCK)[first % BLOCK :][:count]

@@ -50,6 +50,7 @@ def geometric_levels(sizes: Array, fresh: Array, width: int) -> tuple[Array, Arr
     top_level = 2 ** (width - 1) - 1
     highest = heights.max(1, keepdims=True)
 
+    # Measure the depths of each block, as (blocks, 1).
     counted = fresh & (heights >= highest - COUNTED_DEPTH)
     depths = (highest - heights) * counted
     count = counted.sum(1, keepdims=True)
@@ -57,11 +58,13 @@ def geometric_levels(sizes: Array, fresh: Array, width: int) -> tuple[Array, Arr
     deepest = depths.max(1, keepdims=True)
     has_outlier = deepest > GREATEST_DEPTH
 
+    # Choose the levels. top is rounded to a multiple of 8, which frees the scale's last bits for the spacing.
     reach = np.maximum(3 * depth_sum // np.maximum(2 * count, 1), deepest * has_outlier)
     spacing = np.clip((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2, 0, SPACINGS - 1)
     top = (highest + SPACINGS // 2) & -SPACINGS
     step = (spacing + 2) * STEP_UNITS[width]
 
+    # Count each element's steps below the top, rounding its height up by at most MOST_ROUNDED_UP.
     below_top = (top - heights + step - np.minimum(step // 2, MOST_ROUNDED_UP)) // step
     is_sent = heights > np.maximum(top - (top_level - 1) * step - OCTAVE, 0)  # from half of level 1
     levels = np.maximum(top_level - below_top, 1) * is_sent
@@ -73,7 +76,7 @@ def geometric_sizes(levels: Array, scales: Array, width: int) -> Array:
     """Return the float32 magnitudes of ``levels`` (blocks, 64), given the blocks' ``scales`` (blocks, 1)."""
     bits = scales.astype(np.int32)
     q = levels.astype(np.int32)
-    top = bits & (GEOMETRIC - SPACINGS)
+    top = bits & (GEOMETRIC - SPACINGS)  # the 12 bits between the marker and the spacing
     step = (bits % SPACINGS + 2) * STEP_UNITS[width]
     heights = np.maximum(top - (2 ** (width - 1) - 1 - q) * step, 0) * (q > 0)
     return (heights.astype(np.uint32) << np.uint32(16)).view(np.float32)

@@ -28,7 +28,7 @@ _unchecked = _Unchecked()
 
 def check_streams() -> None:
     """Wait for every stream that this thread has used, clear their errors, and raise the first one."""
-    if _unchecked.attempting:
+    if _unchecked.attempting:  # GpuBackend.attempt leaves the errors on the device, and must not wait.
         return
     streams = _unchecked.streams
     _unchecked.streams = {}
@@ -86,6 +86,8 @@ class GpuBackend(Backend):
             return failed
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
+        """Validate the arguments of the kernel ``name``, and launch it on the GPU that holds them."""
+        # For each GPU, the first argument that is on it.
         first_by_gpu: dict[int, Any] = {}
         cupy = import_cupy()  # Its arrays and tensors skip the general functions, for speed.
         for argument in (*given, *named.values()):
@@ -103,6 +105,7 @@ class GpuBackend(Backend):
         with on_device(next(iter(first_by_gpu.values()), self._device)):
             arguments = SIGNATURES[name].check(partial(_device_array, cupy), given, named, cupy.ndarray)
             stream = torch.cuda.current_stream()
+            # Remember the stream, so that the next check reads its errors.
             _unchecked.streams[self._kernels, stream.device, stream.cuda_stream] = stream
             return getattr(self._kernels, name)(*arguments)
 

@@ -1,6 +1,7 @@
 """Reference kernels for the two passes of lookahead gossip (:mod:`hpc_fl.gossip.lookahead`).
 
-All work on the difference d = (residual + x) - public. 1-bit's passes encode and decode it themselves, in
+x is a node's model, and ``public`` its public copy, to which every payload that the node sends is added. All
+kernels work on the difference d = (residual + x) - public. 1-bit's passes encode and decode it themselves, in
 blocks of 64 elements that share a scale. Top-k selects between its passes, and the second one decodes.
 """
 

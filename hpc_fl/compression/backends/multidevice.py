@@ -2,6 +2,10 @@
 
 Buffer-sized arguments are :class:`TensorArray` objects, and their elements are processed on their own
 devices. All other arguments are NumPy arrays: a device receives or produces only its share of them.
+
+A *span* is the part of a buffer on one device. A *run* is a range of whole blocks that one kernel call
+processes on one device. ``run.blocks(size, width)`` is its range in an array with ``width`` entries for every
+``size`` elements, so ``run.blocks(8)`` selects its bytes of sign bits.
 """
 
 from collections.abc import Callable, Iterator
@@ -102,6 +106,7 @@ class _SpanKernels:
         else:
             torch.add(g.tensor, e.tensor, out=c.tensor)
         least = self._select(c, None, indices, values)
+        # Subtracting the selected values leaves zeros in their places.
         self.scatter_add(indices, values, -1.0, c)
         return least
 
@@ -133,6 +138,7 @@ class _SpanKernels:
             least = self._on(_HOST).add_topk(pool, None, None, winners, values, 0.0)
             indices[:] = np.concatenate([candidates[run][0] + run.start for run in runs])[winners]
 
+            # A run is asked again if all its candidates have won, and it has more to offer.
             wins_per_run = np.diff(np.searchsorted(indices, [0, *(run.stop for run in runs)])).tolist()
             quotas = {
                 run: _QUOTA_GROWTH * count
@@ -176,6 +182,7 @@ class _SpanKernels:
         e, e_scales, c, bounds, bits, scales = rest
         partial_means = []
         with self._outputs() as output:
+            # Each run encodes its own sign bits, and returns the mean magnitude of its part of each segment.
             for run, segments, local_bounds in _segmented_runs(g, bounds, block=8):
                 means = np.empty(len(local_bounds) - 1, np.float32)
                 partial_means.append((segments, np.diff(local_bounds), means))
@@ -185,7 +192,7 @@ class _SpanKernels:
 
                 backend = self._on(run.device)
                 encode = partial(backend.add_sign, run.read(g))
-                if rows is not None:
+                if rows is not None:  # add_sign passes None, because it has no payloads to add.
                     parts = [rows[:, run.blocks(8)].ravel(), steps[:, segments].ravel()]
                     terms = (part.reshape(len(rows), -1) for part in upload(parts, run.device))
                     encode = partial(backend.add_sign_sum, run.read(g), weight, *terms)
@@ -269,6 +276,7 @@ class _SpanKernels:
         coefficients = rest[:4]  # step, gain, in_model, kept
         buffers = rest[4:]  # x, public, pull, trend, residual
         for run in runs_of(buffers[0], SIGN_BLOCK):
+            # Only the rows of the sources are uploaded, so these are numbered 0, 1, ... on the device.
             source_parts = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
             payloads = upload([*source_parts, np.arange(len(sources), dtype=np.int32), weights], run.device)
             with ExitStack() as written:
@@ -317,7 +325,7 @@ class _SpanKernels:
                 self._on(run.device).block_exponents(run.read(x), output(run, exponents[run.blocks(BLOCK)]))
 
     def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
-        *form, words = rest
+        *form, words = rest  # form is largest, key, shift.
         for run in runs_of(x):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
@@ -326,7 +334,7 @@ class _SpanKernels:
             part[:] = download([run_words])[0]
 
     def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
-        *form, out = rest
+        *form, out = rest  # form is offset, shift, width.
         for run in runs_of(out):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
@@ -388,6 +396,7 @@ def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, A
 
 
 def _segmented_runs(array: TensorArray, bounds: Array, block: int) -> Iterator[tuple[Run, slice, Array]]:
+    """Yield each run, the range of the segments that it overlaps, and their bounds relative to the run."""
     check_bounds(bounds, array.size)
     for run in runs_of(array, block):
         yield run, *overlapping_segments(bounds, run.start, run.stop)
@@ -405,4 +414,6 @@ def _advanced(key: int, start: int) -> int:
 
     :func:`.bits.uniform` adds the index of a pair of elements to the key's lower 32 bits.
     """
-    return key >> 32 << 32 | (key + start // 2) & 0xFFFFFFFF
+    upper_half = key >> 32 << 32
+    lower_half = (key + start // 2) & 0xFFFFFFFF
+    return upper_half | lower_half

@@ -66,6 +66,7 @@ class Run:
 
 def runs_of(array: TensorArray, block: int = 1) -> list[Run]:
     """Return the non-empty runs that cover ``array``. Each starts at a multiple of ``block``."""
+    # Cut at both ends of each block that contains the start of a span.
     cuts = {array.size}
     for span, _ in spans_of(array.tensor):
         rounded_down = span.start // block * block
@@ -74,7 +75,7 @@ def runs_of(array: TensorArray, block: int = 1) -> list[Run]:
 
     runs = []
     for start, stop in pairwise(sorted(cuts)):
-        first, *others = parts_of(array.tensor[start:stop])
+        first, *others = parts_of(array.tensor[start:stop])  # There are others if the run crosses devices.
         on_host = others and stop - start > _LONGEST_DEVICE_COPY
         runs.append(Run(start, stop, torch.device("cpu") if on_host else first.device))
     return runs

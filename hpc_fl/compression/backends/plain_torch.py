@@ -1,6 +1,8 @@
 """The kernels of top-k, 1-bit and nearest rounding as torch operations, for devices that cannot run ours.
 
-They make several passes over the buffer, need temporaries of its size, and wait for the device.
+They make several passes over the buffer, need temporaries of its size, and wait for the device. As in the
+reference, g is the update, e the error-feedback residual and c the memory for the next one. e and c may be
+None. All outputs are allocated by the caller.
 """
 
 import logging
@@ -71,6 +73,7 @@ class TorchBackend(Backend):
 
 
 def _corrected(g: Tensor, e: Tensor | None) -> Tensor:
+    """Return g + e, which is ``g`` itself without ``e``. Raise NotFiniteError unless it is finite."""
     total = g if e is None else g + e
     if not total.isfinite().all():
         raise Refusal.NOT_FINITE()
@@ -78,17 +81,26 @@ def _corrected(g: Tensor, e: Tensor | None) -> Tensor:
 
 
 def _add_topk(g: Tensor, e: Array, c: Array, indices: Tensor, values: Tensor, _hint: object) -> float:
+    """Write the ``len(indices)`` largest elements of g + e to ``indices`` and ``values``, the rest to ``c``.
+
+    Return the smallest selected magnitude. Faster backends start from that hint in their next call.
+    """
     total = _corrected(g, e)
     k = len(indices)
     if k:
-        # As integers, subnormals keep their order on a device that flushes them to zero.
+        # Without the sign bit, the bits of floats have the order of their magnitudes. As integers, subnormals
+        # keep that order on a device that flushes them to zero.
         magnitudes = total.view(torch.int32) & 0x7FFFFFFF
         threshold = magnitudes.topk(k, sorted=False).values.min()
+
+        # torch.topk breaks ties arbitrarily, so it only gives the k-th magnitude. All larger elements are
+        # selected, and then the ties with the lowest indices. The result must be in ascending order.
         larger = (magnitudes > threshold).nonzero()[:, 0]
         ties = (magnitudes == threshold).nonzero()[:, 0]
         indices.copy_(torch.cat([larger, ties[: k - len(larger)]]).sort().values)
         values.copy_(total.index_select(0, indices))
-    if c is not None:
+
+    if c is not None:  # What was not selected is the next residual.
         c.copy_(total).index_fill_(0, indices.long(), 0)
     return float(values.abs().min()) if k else inf
 
@@ -115,18 +127,21 @@ def _spread(scales: Tensor, bounds: Tensor, n: int) -> Tensor:
 def _add_sign(
     g: Tensor, e: Array, e_scales: Array, c: Array, bounds: Tensor, bits: Tensor, scales: Tensor
 ) -> None:
+    """Write the sign bits of g plus its residual, and the mean magnitude of each segment."""
+    # e is the previous call's c, from before its compression. The residual is e - copysign(e_scale, e).
     total = _corrected(g, None if e is None else e - _spread(e_scales, bounds, len(g)).copysign(e))
     if len(scales):
         sums = torch.segment_reduce(total.abs().double(), "sum", lengths=bounds.diff(), initial=0)
-        scales.copy_(sums / bounds.diff().clamp(min=1))
+        scales.copy_(sums / bounds.diff().clamp(min=1))  # An empty segment gets the scale 0.
     pack_signs(total, bits)
     if c is not None:
         c.copy_(total)
 
 
 def _add_sign_sum(g: Tensor, weight: float, rows: Tensor, steps: Tensor, *rest: Array) -> None:
+    """Add the payloads with the signs ``rows`` and the scales ``steps`` to weight * g, and encode the sum."""
     total = g * weight
-    _, _, _, bounds, _, _ = rest
+    _, _, _, bounds, _, _ = rest  # e, e_scales, c, bounds, bits, scales
     for row, step in zip(rows, steps, strict=True):
         _add_signs(row, bounds, step, 1.0, total)
     _add_sign(total, *rest)

@@ -20,6 +20,7 @@ def pack_signs(values: Tensor, bits: Tensor) -> None:
 
 def with_signs(sizes: Tensor, bits: Tensor) -> Tensor:
     """Return ``sizes`` (n,), negated where their bit is set."""
+    # (bytes, 8) tests each bit of each byte. The padding bits of the last byte are cut off.
     return torch.where((bits[:, None] & _bit_values(bits)).view(-1)[: len(sizes)] != 0, -sizes, sizes)
 
 
@@ -33,6 +34,7 @@ def encode_difference(
     """Compute :meth:`~.lookahead.LookaheadKernels.encode_difference`."""
     difference = (residual + x).sub_(public)
     blocks = pad(difference, (0, -len(x) % SIGN_BLOCK)).view(-1, SIGN_BLOCK)
+    # The elements in each block, without the padding of the last one.
     lengths = (len(x) - SIGN_BLOCK * torch.arange(len(blocks), device=x.device)).clamp_(max=SIGN_BLOCK)
     scales.copy_(sum_by_halves(blocks.abs()) / lengths)
     squares.copy_(sum_by_halves(blocks * blocks))
@@ -93,6 +95,8 @@ def mix_sparse(
     weight_minus_one = float(torch.tensor(weight, dtype=torch.float32, device="cpu") - 1)
     pull.add_(weight_minus_one * sent).add_(others)
     trend.mul_(0.5).add_(weight * sent).add_(others)
+    # public += sent and residual -= sent, in place. Then x = public + step pull + gain trend + in_model rest,
+    # where rest is that new residual.
     x.copy_(public.add_(sent)).add_(step * pull).add_(gain * trend).add_(in_model * residual.sub_(sent))
     residual.mul_(kept)
 
@@ -100,10 +104,10 @@ def mix_sparse(
 def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
     """Compute :meth:`~.rotation.RotationKernels.rotate_blocks`."""
     whole = len(x) - len(x) % ROTATED_BLOCK
-    factors = with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
+    factors = with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)  # 1 / sqrt(256) makes H orthogonal.
     blocks = x[:whole].view(-1, ROTATED_BLOCK)
     if inverse:
         out[:whole] = hadamard_(blocks.clone()).mul_(factors).view(-1)
     else:
         out[:whole] = hadamard_(blocks * factors).view(-1)
-    out[whole:] = x[whole:].clone()
+    out[whole:] = x[whole:].clone()  # out may be x.

@@ -47,7 +47,8 @@ def add_rounded(
     if width == 1:
         _encode_signs(y, codes, scales)
     else:
-        _encode_levels(y, g if adaptive and width in STEP_UNITS else None, width, codes, scales)
+        adapts = adaptive and width in STEP_UNITS  # Only 4 and 8 bits have geometric levels.
+        _encode_levels(y, g if adapts else None, width, codes, scales)
     del y  # Decoding reuses its memory.
     if residual is not None:
         torch.sub(total, _decoded(codes[None], scales[None], None, width, key)[: len(total)], out=residual)
@@ -74,7 +75,7 @@ def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scale
     sizes = y.abs()
     top = sizes.amax(1)[:, None]
     unsent = _unsent(top)
-    if g is not None:
+    if g is not None:  # An element is fresh if its update is not zero. A block without any is not sent.
         fresh = pad(g, (0, y.numel() - len(g))).view(y.shape) != 0
         unsent |= ~fresh.any(1, keepdim=True)
 
@@ -82,6 +83,7 @@ def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scale
     sizes = sizes.masked_fill_(unsent, 1)
     top = top.masked_fill(unsent, 1)
     if g is not None:
+        # Both kinds of levels give a pair (q, scale bits). Each block takes the pair that suits it.
         is_spread, *spread = _geometric_levels(sizes, fresh, width)
         pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
         q, bits = (torch.where(is_spread, *pair) for pair in pairs)
@@ -91,6 +93,7 @@ def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scale
         q, bits = _even_levels(sizes, top, width)
 
     scales.view(torch.int16).copy_(bits.masked_fill_(unsent, 0).view(-1))
+    # A code is the level q, with the sign in bit width - 1.
     code = q.to(torch.uint8).masked_fill_(unsent, 0) | y.signbit().to(torch.uint8) << width - 1
     codes.copy_(_regrouped(code, width, 8))
 
@@ -112,6 +115,7 @@ def sum_rounded(
 
 
 def _even_levels(sizes: Tensor, top: Tensor, width: int) -> tuple[Tensor, Tensor]:
+    """Return the nearest levels, in the memory of ``sizes``, and the scales' bits, rounded up to bf16."""
     # A GPU replaces a division that involves a Python number by a product with a rounded reciprocal.
     bits = (top / torch.full_like(top, 2 ** (width - 1) - 1)).view(torch.int32) + 0xFFFF >> 16
     return sizes.mul_(torch.ones_like(top) / _float_of(bits)).add_(0.5).floor_(), bits
@@ -158,6 +162,7 @@ def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
     squares = counts * counts
     total = squares.sum(1, keepdim=True, dtype=torch.int32)
     q = (squares.mul_(ROTATED_BLOCK) >= total).int()
+    # With q in {0, 1}, the squared level (2q + 1)^2 is 8q + 1.
     dot, norm = (terms.sum(1, keepdim=True).float() for terms in (counts * (2 * q + 1), 8 * q + 1))
     scale = torch.minimum(total.float() / dot, 1.5 * (dot / norm)) * (top / top_count)
     return q, scale.view(torch.int32) + 0x8000 >> 16
@@ -168,9 +173,10 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
     total = rows.new_zeros((scales.shape[1], nearest_block(width)), dtype=torch.float32)
     steps = scales.view(torch.bfloat16).float()
     bits = scales.view(torch.int16)[:, :, None]
-    if width in STEP_UNITS:  # Geometric levels include their scale.
+    if width in STEP_UNITS:  # Geometric levels, which a scale's sign bit marks, include their scale.
         steps.masked_fill_(bits[:, :, 0] < 0, 1)
 
+    # Each row is one payload. step (blocks,) is its scales times its share.
     for row, scale_bits, step in zip(
         rows, bits, steps if shares is None else steps * shares[:, None], strict=True
     ):
@@ -179,7 +185,7 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
             total += torch.where(is_negative, -step[:, None], step[:, None])
             continue
         code = _regrouped(row, 8, width).view(total.shape)
-        q = code & 2 ** (width - 1) - 1
+        q = code & (2 ** (width - 1) - 1)  # The level, without the sign bit. So code > q means negative.
         level = (2 * q + 1 if width <= ROTATED_WIDTH else q).float()
         if width in STEP_UNITS:
             level = torch.where(scale_bits < 0, _geometric_sizes(q, scale_bits, width), level)
@@ -192,6 +198,7 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
 
 def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
     """Read uint8 ``numbers`` of ``bits`` bits as a little-endian stream, and cut it every ``new_bits``."""
+    # Split the numbers into pieces of ``unit`` bits, and then join as many pieces as make up a new number.
     unit = gcd(bits, new_bits)
     shifts = torch.arange(0, 8, unit, dtype=torch.uint8, device=numbers.device)
     pieces: Tensor = numbers.reshape(-1, 1) >> shifts[: bits // unit] & 2**unit - 1
@@ -204,7 +211,7 @@ def hadamard_(blocks: Tensor) -> Tensor:
     target = torch.empty_like(blocks)
     signs = _butterfly_signs(blocks.device)
     for stage in range(8):  # An even number of stages ends in `blocks`.
-        pairs = source.view(-1, 2, 1 << stage)
+        pairs = source.view(-1, 2, 1 << stage)  # The middle axis pairs the elements that are 2^stage apart.
         # A product with 1 or -1 is exact, so these are the bits of a sum and a difference.
         torch.addcmul(pairs[:, :1], pairs[:, 1:], signs, out=target.view(pairs.shape))
         source, target = target, source

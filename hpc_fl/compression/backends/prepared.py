@@ -26,6 +26,7 @@ class KernelRecorder(Cuda):
     def __init__(self, device: torch.device) -> None:
         with on_device(device):
             super().__init__()
+            # The kernels' four status words. The first is the error code, whose lowest byte is the flag.
             words = torch.zeros(4, dtype=torch.int64, device=device)
             self.flag = words.view(torch.uint8)[:1]
             self._words = import_cupy().from_dlpack(words).view("uint64")
@@ -34,6 +35,7 @@ class KernelRecorder(Cuda):
 
     def prepare(self, kernel: str, *arguments: Any) -> list[Launch]:
         """Return the launches of a method of ``Backend``. They keep the memory of its tensors alive."""
+        # The backend validates the arguments and calls this object's method, whose _run only records.
         getattr(self._backend, kernel)(*arguments)
         launches = self._launches
         self._launches = []
@@ -50,6 +52,7 @@ class KernelRecorder(Cuda):
 
     def _zeros(self, purpose: str, words: int) -> Array:
         zeros = self._memory(purpose, words, "uint64")[:words]
+        # The workspace must be zeroed in every repetition, so the zeroing is recorded too.
         self._launches.append(torch.utils.dlpack.from_dlpack(zeros.view("int64")).zero_)
         return zeros
 

@@ -82,6 +82,7 @@ class RotationKernels:
             for row, scale_bits in zip(rows, scales, strict=True):
                 sizes = (scale_bits.astype(np.uint32) << 16).view(np.float32)[:, None]
                 total += np.where(np.unpackbits(row, bitorder="little").reshape(total.shape), -sizes, sizes)
+            # The transpose undoes the dealing: element j of block b returns to position j * M + b.
             out += (hadamard(total) * factors_of(flips)).T.reshape(-1)[: len(out)]
 
 
@@ -92,4 +93,5 @@ def factors_of(flips: Array) -> Array:
 
 def _block_sums(blocks: Array) -> Array:
     """Sum each block in the order of a warp, whose lanes hold 8 consecutive elements each."""
+    # (8, blocks, 32 lanes): first each lane adds its 8 elements in order, and then the lanes are summed.
     return sum_by_halves(reduce(np.add, blocks.reshape(-1, SIGN_BYTES, 8).transpose(2, 0, 1)))

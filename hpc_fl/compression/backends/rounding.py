@@ -106,6 +106,7 @@ class RoundingKernels:
                 sent.
             key: Selects the signs of the rotation, by :func:`rotation_factors`.
         """
+        # 1. Cut g + e into padded blocks y, rotate them for 1 or 2 bits, and find each block's top.
         total = corrected(g, e)
         block = nearest_block(width)
         y = np.zeros((len(scales), block), np.float32)
@@ -120,6 +121,7 @@ class RoundingKernels:
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
 
+        # 2. Choose the blocks to send, and compute their levels q and the bits of their scales.
         sent = top >= LEAST_MAGNITUDE
         adapts = adaptive and width in STEP_UNITS
         if adapts:
@@ -141,6 +143,7 @@ class RoundingKernels:
             q = np.where(is_spread, spread_q, q)
             bits = np.where(is_spread, spread_bits, bits)
 
+        # 3. Write the payload, and the part of g + e that it has lost.
         scales[:] = (bits * sent).reshape(-1)
         signs = np.signbit(y).astype(np.uint8) << np.uint8(width - 1)
         codes[:] = pack_codes(((q * sent).astype(np.uint8) | signs).reshape(-1), width)
@@ -202,8 +205,10 @@ def _decoded(rows: Array, scales: Array, shares: Array | None, width: int, key: 
     for number, (row, bits) in enumerate(zip(rows, scales, strict=True)):
         code = unpack_codes(row, width).reshape(total.shape)
         q = (code & np.uint8(2 ** (width - 1) - 1)).astype(np.float32)
+        # A rotated block has no level for zero: its magnitudes are 1 and 3 times the scale.
         level = 2 * q + 1 if width <= ROTATED_WIDTH else q
         scale = _float_of(bits)[:, None]
+        # A block with geometric levels decodes to its magnitudes directly, and needs no scale.
         if width in STEP_UNITS and (is_spread := bits[:, None] >= GEOMETRIC).any():
             level = np.where(is_spread, geometric_sizes(q, bits[:, None], width), level)
             scale = np.where(is_spread, np.float32(1), scale)
@@ -218,6 +223,7 @@ def _decoded(rows: Array, scales: Array, shares: Array | None, width: int, key: 
 def hadamard(blocks: Array) -> Array:
     """Return the unnormalised Hadamard transform of each row of 256 elements."""
     for distance in 1 << np.arange(8):
+        # A butterfly replaces two elements that are ``distance`` apart by their sum and their difference.
         first, second = np.moveaxis(blocks.reshape(-1, 2, distance), 1, 0)
         blocks = np.stack([first + second, first - second], 1)
     return blocks.reshape(-1, ROTATED_BLOCK)

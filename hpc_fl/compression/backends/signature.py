@@ -86,6 +86,7 @@ class Signature:
         if named or len(given) != len(self._names):
             bound = self._signature.bind(None, *given, **named)
             bound.apply_defaults()
+            # The None stood for ``self``.
             given = bound.args[1:]
         return dict(zip(self._names, given, strict=True))
 
@@ -101,11 +102,14 @@ class Signature:
         """
         is_positional = len(given) == len(self._names) and not named
         arguments = dict(zip(self._names, given, strict=True)) if is_positional else self.bind(given, named)
+        # The numbers come first, because the length of an array may depend on them.
         sizes: dict[str, Any] = {}
         for name, kind, rule in self._numbers:
             arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)
         for name, kind, rule in self._arrays:
-            if (x := arguments[name]) is not None or type(None) not in get_args(kind):
+            x = arguments[name]
+            # None is accepted only if the annotation allows it. Otherwise _array raises the error.
+            if x is not None or type(None) not in get_args(kind):
                 arguments[name] = _array(name, x, x if type(x) is own else take(x), rule, sizes)
         if "g" in arguments:
             _check_update(arguments, sizes)
@@ -127,6 +131,7 @@ def _array(name: str, x: Any, array: Array | None, rule: In, sizes: dict[str, An
     if array is None:
         raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")
     size = array.shape[-1] if array.ndim else 0
+    # The first array with a named length defines that length, and all later ones must match it.
     wanted = rule.length(sizes) if callable(rule.length) else sizes.setdefault(rule.length, size)
     is_contiguous = array.flags.c_contiguous
     matches = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted

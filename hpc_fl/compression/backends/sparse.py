@@ -188,9 +188,9 @@ class SparseKernels:
                 count = count + 1
                 gap = 0
                 shift = 0
-            elif shift > 28:
+            elif shift > 28:  # The fifth byte must end a gap.
                 raise Refusal.GAPS_LONG()
-        if count != len(indices) or shift:
+        if count != len(indices) or shift:  # A shift remains if the code ends inside a gap.
             raise Refusal.GAPS_END(count, len(indices))
 
     def encode_mask(self, indices: Indices, mask: Annotated[Array, Out("uint8", "nbytes")]) -> None:
