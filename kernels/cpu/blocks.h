@@ -33,6 +33,7 @@ static inline float sum_at(const float* g, const SignTerms& terms, int64_t i) {
     float sum = g[i] * terms.weight;
     for (int64_t row = 0, bit = terms.skip + i; row < terms.count; ++row) {
         const float step = terms.steps[row * terms.steps_stride];
+        // A set bit means negative.
         sum += terms.bits[row * terms.bits_stride + bit / 8] >> bit % 8 & 1 ? -step : step;
     }
     return sum;
@@ -59,7 +60,7 @@ struct RoundedTerms {
 constexpr int SIGN_BLOCK = 64;
 
 // The arguments of the kernel mix_lookahead. Each of the payloads has `nbytes` of bits and `blocks` scales.
-// mix_decoded has no payloads, and one weight.
+// mix_decoded has no payloads, and one weight. `shared` is named `public` in Python.
 struct Lookahead {
     const uint8_t* rows;
     const float* scales;
@@ -72,6 +73,7 @@ struct Lookahead {
 };
 
 // A buffer of n elements that are dealt out to `blocks` rotated blocks, and the 256 factors of the rotation.
+// Element i belongs to block i % blocks.
 struct Dealt {
     int64_t n, blocks;
     const float* factors;
@@ -127,7 +129,7 @@ struct Blocks {
     void (*sum_rounded)(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out,
                         bool streams);
 
-    // The last three accept any n. hpc_fl/compression/backends/dense.py defines them, but this scale_add
+    // The next three accept any n. hpc_fl/compression/backends/dense.py defines them, but this scale_add
     // returns the largest magnitude of x.
     uint32_t (*scale_add)(const float* x, float weight, const float* y, float* out, int64_t n, bool streams);
     void (*to_halves)(const float* x, float weight, const uint16_t* y, bool bf16, uint16_t* out, float* rounded,

@@ -10,6 +10,9 @@
 // A template marked Replaceable is a default. A set with a shorter way defines a plain function of that name.
 // Those files must not include headers with inline functions: the linker could keep the copy compiled for the wider
 // instruction set, which would then run on a processor that lacks it.
+//
+// F and I are vectors of W floats and W integers, and `F{} + x` puts x in every lane. g is the update, e the
+// error-feedback residual, and c the memory for the next one.
 
 namespace {
 
@@ -55,12 +58,14 @@ template <typename = Replaceable>
     return word;
 }
 
+// Returns the largest lane of a vector of magnitudes.
 inline uint32_t largest(I x) {
     int32_t top = 0;
     for (int i = 0; i < W; ++i) top = x[i] > top ? x[i] : top;
     return static_cast<uint32_t>(top);
 }
 
+// Returns the bits of x below the sign, which sort like its magnitude.
 inline uint32_t key_of(float x) {
     uint32_t bits;
     __builtin_memcpy(&bits, &x, 4);
@@ -94,6 +99,7 @@ inline void put(float* p, int64_t i, F x) {
 // scan keep the memory busy meanwhile.
 constexpr int64_t STRETCH = 512;
 
+// Blocks::select for at most STRETCH elements. `first` is the position of g[0] in the whole buffer.
 template <bool has_e, Output output>
 uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
                    uint32_t upper, Found* found) {
@@ -126,6 +132,7 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
     for (int64_t start = 0; start < i; start += SPAN) {
         uint64_t word = hits[start / SPAN];
         const auto take = [&] {
+            // Take the lowest set bit, and clear it. Bit 63 keeps the count of zeros defined for an empty word.
             places[count] = static_cast<uint16_t>(start + __builtin_ctzll(word | uint64_t{1} << 63));
             count += word != 0;
             word &= word - 1;
@@ -211,6 +218,7 @@ inline void add_terms(const SignTerms& terms, int64_t i, F (&x)[4]) {
     }
 }
 
+// Blocks::sign for one way of reading and writing. Each turn of the inner loop processes four vectors.
 template <bool has_e, Output output>
 void sign_in(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n, uint8_t* bits,
              double* sum) {
@@ -231,7 +239,7 @@ void sign_in(const float* g, const SignTerms* terms, const float* e, float scale
             F update[4];
             for (int k = 0; k < 4; ++k) update[k] = load(g + i + k * W);
             if (terms) add_terms(*terms, i, update);
-            uint64_t word = 0;
+            uint64_t word = 0;  // the sign bits of the four vectors
             for (int k = 0; k < 4; ++k) {
                 const int64_t at = i + k * W;
                 F x = update[k];
@@ -249,6 +257,8 @@ void sign_in(const float* g, const SignTerms* terms, const float* e, float scale
             __builtin_convertvector((partial_sums[0] + partial_sums[1]) + (partial_sums[2] + partial_sums[3]), D);
     }
     for (int k = 0; k < W; ++k) *sum += lane_sums[k];
+
+    // The last elements are processed one by one. `byte` collects their sign bits until it is full.
     for (uint8_t byte = 0; i < n; ++i) {
         float x = terms ? sum_at(g, *terms, i) : g[i];
         if (has_e) x = x + (e[i] - __builtin_copysignf(scale, e[i]));
@@ -335,6 +345,7 @@ uint32_t add(const float* g, const float* e, float* total, int64_t n) {
 
 namespace {
 
+// Returns this instruction set's functions, in the order of the members of Blocks.
 constexpr Blocks table(const char* name, bool (*supported)()) {
     return {name, supported, select, count, sign, unsign, add_signs, write_signs,
             add, quantize, dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves,

@@ -15,6 +15,7 @@ namespace {
 constexpr int64_t ROOM = BLOCK + 16;  // padded, so that whole vectors can be counted
 constexpr int FIT_ITERATIONS = 2;
 
+// Each chunk of `size` elements sends `keep`. A code has `bits` bits of the value and `low` bits of the index gap.
 struct Format {
     int64_t n, size, keep;
     int32_t bits, low;
@@ -23,6 +24,7 @@ struct Format {
         : n(n), size(size), keep(std::min(keep, size)), bits(static_cast<int32_t>(bits)) {
         require(size >= 8 && size <= BLOCK && size % 8 == 0 && keep >= 8 && keep <= BLOCK && keep % 8 == 0);
         require(bits >= 1 && bits <= 8 && n >= 0 && n <= std::numeric_limits<int32_t>::max());
+        // This is low_bits of chunks.py: the bit length of size / keep, less 2.
         low = std::max(0, 30 - __builtin_clz(static_cast<uint32_t>(std::max(size / keep, int64_t{1}))));
     }
 
@@ -36,6 +38,7 @@ struct Format {
 
     // Computes the nearest level of each magnitude. Processes up to 15 extra elements to fill whole vectors.
     void find_levels(const float* magnitudes, int64_t count, float scale, int32_t* levels) const {
+        // Round magnitude / scale to `mantissa` bits, and count such floats from 1, whose exponent field is 127.
         const int32_t mantissa = bits / 2;
         const int32_t dropped = 23 - mantissa;
         const int32_t highest = (1 << (bits - 1)) - 1;
@@ -46,6 +49,7 @@ struct Format {
             levels[j] = positive < highest ? positive : highest;
         }
     }
+    // Returns the multiple of the scale that a level stands for.
     float factor(int32_t level) const {
         return magnitude_of(static_cast<uint32_t>(level + (127 << bits / 2)) << (23 - bits / 2));
     }
@@ -58,10 +62,12 @@ struct Format {
             std::fill(levels, levels + count, 0);
             return static_cast<float>(std::accumulate(magnitudes, magnitudes + count, 0.0) / count);
         }
+        // Start from the smallest magnitude, which four independent minima find faster than one.
         float least[4] = {magnitudes[0], magnitudes[0], magnitudes[0], magnitudes[0]};
         for (int64_t j = 0; j < count / 4 * 4; ++j) least[j % 4] = std::min(least[j % 4], magnitudes[j]);
         float scale = std::min(std::min(least[0], least[1]), std::min(least[2], least[3]));
         for (int64_t j = count / 4 * 4; j < count; ++j) scale = std::min(scale, magnitudes[j]);
+        // Alternate between the nearest levels for the scale, and the least-squares scale for the levels.
         for (int turn = 0; turn < FIT_ITERATIONS; ++turn) {
             find_levels(magnitudes, count, scale, levels);
             double sum = 0, squares = 0;
@@ -89,7 +95,7 @@ bool select(const Blocks& blocks, const float* g, const float* e, float* c, int6
         top = blocks.select(g, e, c, n, 0, lower, INFINITE, found, false);
         if (top >= INFINITE) return false;
         if (found->count >= k) break;
-        if (c) {
+        if (c) {  // c holds g + e now, and may be the memory of g, so the next scan reads c alone.
             g = c;
             e = nullptr;
             c = nullptr;
@@ -104,13 +110,13 @@ bool select(const Blocks& blocks, const float* g, const float* e, float* c, int6
         const uint32_t middle = lower + (high - lower) / 2;
         int64_t above = 0, equal = 0;
         blocks.count(found->values, nullptr, padded_count, middle, &above, &equal);
-        (above + equal >= k ? lower : high) = middle;
+        (above + equal >= k ? lower : high) = middle;  // At least k candidates always reach `lower`.
         if (above <= k && above + equal >= k) break;
     }
     *bar = lower;
 
     // Keep the candidates above the threshold, and the first ties.
-    int64_t ties = lower ? k : 0;
+    int64_t ties = lower ? k : 0;  // Zeros are never selected.
     int64_t taken = 0;
     for (int64_t j = 0; j < found->count; ++j) ties -= key_of(found->values[j]) > lower;
     for (int64_t j = 0; j < found->count; ++j) {
@@ -170,6 +176,7 @@ void add_chunks(const Run& run, Array<const float> g, Maybe<const float> e, Mayb
             for (int64_t j = 0; j < found.count; ++j) magnitudes[j] = std::fabs(values[j]);
             std::fill(magnitudes + found.count, magnitudes + found.count + 16, 0.0f);
             const float scale = scales.data[chunk] = format.fit(magnitudes, found.count, levels);
+            // Write each code and the residual. A chunk with fewer than k non-zeros is padded past its end.
             Bits packed(codes.from(format.first_byte(chunk)));
             int32_t last = -1;
             for (int64_t j = 0; j < k; ++j) {
@@ -198,7 +205,7 @@ void decode_chunks(const Run&, Array<const uint8_t> codes, Array<const float> sc
     format.require_sizes(codes.size, scales.size, ones.size);
     require(indices.size == ones.size && values.size == ones.size);
     const uint8_t* from = codes.data;
-    uint64_t word = 0;
+    uint64_t word = 0;  // the `bits_held` bits that have been read from `codes` but not yet decoded
     int64_t bits_held = 0;
     int64_t j = 0;
     int64_t previous_one = -1;
@@ -212,6 +219,7 @@ void decode_chunks(const Run&, Array<const uint8_t> codes, Array<const float> sc
             const uint32_t code = word & ((1u << format.width()) - 1);
             word >>= format.width();
             bits_held -= format.width();
+            // The gap's high bits are the zeros before its set bit in the unary code. Its low bits top the code.
             place += (ones.data[j] - previous_one - 1) * (1 << format.low) + (code >> format.bits) + 1;
             previous_one = ones.data[j];
             const uint32_t level = code & ((1u << (format.bits - 1)) - 1);

@@ -65,21 +65,24 @@ uint32_t scale_add(const float* x, float weight, const float* y, float* out, int
 // Rounds to 16 bits, which the lower half of each lane receives. hpc_fl/compression/backends/dense.py has the rules.
 template <bool bf16>
 inline I narrowed(F x) {
-    constexpr int32_t GREATEST = bf16 ? 0x7f7f0000 : 0x477fe000;
+    constexpr int32_t GREATEST = bf16 ? 0x7f7f0000 : 0x477fe000;  // the largest finite value, as float32 bits
     constexpr int32_t NOT_A_NUMBER = bf16 ? 0x7fc0 : 0x7e00;
     const I size = magnitude(x);
     const I clamped = size < GREATEST ? size : I{} + GREATEST;
     I half;
     if (bf16) {
+        // Adding the lowest bit that is kept makes a tie round to even.
         half = (clamped + 0x7fff + (clamped >> 16 & 1)) >> 16;
     } else {
         // One unit in the last place of 0.5 is the smallest fp16 subnormal, so the addition does the rounding.
         const I subnormal = bits_of(float_of(clamped) + 0.5f) - 0x3f000000;
+        // Normal numbers start at 2^-14, the exponent field 113. They lose 112 of their bias and 13 mantissa bits.
         half = clamped < (113 << 23) ? subnormal : (clamped - (112 << 23) + 0xfff + (clamped >> 13 & 1)) >> 13;
     }
     return size > static_cast<int32_t>(INFINITE) ? I{} + NOT_A_NUMBER : half | (bits_of(x) >> 16 & 0x8000);
 }
 
+// Converts the 16-bit float in the lower half of each lane exactly to float32.
 template <bool bf16>
 inline F widened(I half) {
     if (bf16) return (F)((U)half << 16);

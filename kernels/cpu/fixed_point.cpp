@@ -59,6 +59,7 @@ struct Grid {
         for (int64_t i = begin; i < end;) {
             const int64_t place = first % SHARED + i;
             const int64_t count = std::min(end - i, SHARED - place % SHARED);
+            // The table of scales starts at the exponent -128.
             work(i, static_cast<int32_t>(count), scales[exponents[place / SHARED] + 128]);
             i += count;
         }
@@ -93,6 +94,7 @@ inline int32_t drawn(uint32_t counter, uint32_t key1) {
     return static_cast<int32_t>((x ^ x >> 16) & 0xffff);
 }
 
+// Rounds stochastically, and clamps. The fraction and `random` count in units of 2^-16, and their sum's carry rounds.
 inline int32_t stochastic(float x, int32_t random, int32_t largest) {
     const int32_t whole = static_cast<int32_t>(x);
     const int32_t fraction = static_cast<int32_t>((x - static_cast<float>(whole)) * 65536.0f);
@@ -102,7 +104,7 @@ inline int32_t stochastic(float x, int32_t random, int32_t largest) {
 // Writes round(scaled value, index) + offset to a field of each word. `words` may be the memory of `x`.
 template <typename Round>
 void encode_run(const float* x, int32_t n, float scale, uint32_t offset, int32_t shift, uint32_t* words, Round round) {
-    const uint32_t kept = shift ? ~0u : 0u;
+    const uint32_t kept = shift ? ~0u : 0u;  // The lowest field overwrites a word, and any other is added to it.
 #pragma GCC ivdep
     for (int32_t i = 0; i < n; ++i) {
         const uint32_t field = static_cast<uint32_t>(round(representable(x[i] * scale), i)) + offset;
@@ -138,6 +140,7 @@ void block_exponents(const Run& run, Array<const float> x, Array<int8_t> exponen
             int32_t largest_key = 0;
             for (int64_t i = start; i < std::min(end, start + SHARED); ++i)
                 largest_key = std::max(largest_key, static_cast<int32_t>(key_of(x.data[i])));
+            // A float32 has 23 mantissa bits and an exponent bias of 127. NaN and infinity have the exponent 128.
             const int32_t exponent = (largest_key >> 23) - 127;
             exponents.data[start / SHARED] =
                 static_cast<int8_t>(exponent == 128 ? NOT_FINITE_EXPONENT : std::max(exponent, ZERO_EXPONENT));

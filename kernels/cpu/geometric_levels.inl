@@ -1,5 +1,8 @@
 // The part of rounding.inl that spaces a block's levels geometrically.
 // hpc_fl/compression/backends/geometric_levels.py has the formulas, and the reasons for the constants.
+//
+// A magnitude's height is the upper 16 bits of its float, a logarithm with OCTAVE units per octave. An element's depth
+// is the height of its block's largest element minus its own. A block is spread if its depths are large.
 
 constexpr int32_t GEOMETRIC = 0x8000;
 constexpr int32_t SPACINGS = 8;
@@ -15,6 +18,7 @@ inline U pair_sums(Heights x) { return ((U)x & 0xffff) + ((U)x >> 16); }
 inline I larger_halves(I a, I b) { return (I)((Heights)a > (Heights)b ? (Heights)a : (Heights)b); }
 inline Heights no_less_than(Heights x, int16_t least) { return x > least ? x : Heights{} + least; }
 
+// Returns whether a whole block of the update is zero.
 inline bool is_zero(const float* g) {
     if (g[0] != 0) return false;
     I any{};
@@ -52,6 +56,7 @@ struct Depths {
 #pragma GCC unroll 8
     for (int i = 0; i < NEAREST_BLOCK / W; i += 2) {
         const Heights depth = highest - (upper_halves(x[i], x[i + 1]) & 0x7fff);
+        // An element whose update is zero holds only a residual, and is not counted. Masks are -1 where they hold.
         const Heights is_stale = upper_halves((F)(load(g + i * W) == 0), (F)(load(g + (i + 1) * W) == 0));
         const Heights counted = (depth < 24 * OCTAVE + 1) & ~is_stale;
         depths += depth & counted;
@@ -110,6 +115,7 @@ template <int width>
     const GeometricLevels levels(scale, width);
     const int16_t step = static_cast<int16_t>(levels.step);
     const int16_t origin = static_cast<int16_t>(levels.origin);
+    // (height + offset) / step is an element's level. Heights up to `unsent`, half of level 1, get the level 0.
     const int16_t offset = static_cast<int16_t>((step / 2 < 3 * OCTAVE / 4 ? step / 2 : 3 * OCTAVE / 4) - 1 - origin);
     const int16_t unsent = static_cast<int16_t>(origin + step > OCTAVE ? origin + step - OCTAVE : 0);
     const Halves divisor = Halves{} + DIVISORS.of[scale % SPACINGS];
@@ -126,6 +132,7 @@ template <int width>
             const Heights is_sent = height > unsent;
             const Heights level = (Heights)(high_products(above_origin, divisor) >> DIVISORS.SHIFT) & is_sent;
             const Heights size = level * step + origin;
+            // upper ^ height is the sign bit. The result is the upper half of the decoded float.
             const U value = (U)((size | (upper ^ height)) & is_sent & (size > 0));
             // The even 16-bit lanes belong to vector j, and the odd ones to vector j + 1.
             q[j] = (I)level & 0xffff;

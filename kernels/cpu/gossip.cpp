@@ -12,6 +12,7 @@ constexpr int64_t DECODED = 1024;  // the elements that mix_sparse decodes at a 
 
 int64_t blocks_in(int64_t n, int64_t size) { return (n + size - 1) / size; }
 
+// Returns the rotation's factor for each element of a block: 1 / sqrt(256), negated where its bit of `flips` is set.
 std::array<float, ROTATED_BLOCK> factors_of(Array<const uint8_t> flips) {
     require(flips.size == ROTATED_BLOCK / 8);
     std::array<float, ROTATED_BLOCK> factors;
@@ -90,6 +91,7 @@ void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float>
                           static_cast<float>(step), static_cast<float>(gain), static_cast<float>(in_model),
                           static_cast<float>(kept), x.data, shared.data, pull.data, trend.data, residual.data};
     for_ranges(run, n, [&](int64_t begin, int64_t end) {
+        // next[term] is the term's first entry that this thread has yet to add. The clamps make any bounds safe.
         std::vector<int64_t> next(count), stop(count);
         for (int64_t term = 0; term < count; ++term) {
             const int64_t start = std::clamp<int64_t>(starts.data[term], 0, k);
@@ -103,6 +105,7 @@ void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float>
                 float* const sum = decoded[term > 0];
                 const float term_weight = weights.data[term];
                 int64_t j = next[term];
+                // As an unsigned number, an index before `first` fails the test too.
                 for (; j < stop[term] && static_cast<uint64_t>(indices.data[j] - first) < length; ++j)
                     sum[indices.data[j] - first] += term_weight * values.data[j];
                 next[term] = j;

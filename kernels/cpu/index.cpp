@@ -59,6 +59,7 @@ void decode_mask(const Run&, Array<const uint8_t> mask, int64_t n, Array<int32_t
     for (int64_t i = 0; i < mask.size; i += 8) {
         uint64_t word = 0;
         std::memcpy(&word, mask.data + i, static_cast<size_t>(std::min<int64_t>(mask.size - i, 8)));
+        // Visit the set bits from the lowest on. word & (word - 1) clears that bit.
         for (; word; word &= word - 1, ++count) {
             last = 8 * i + __builtin_ctzll(word);
             if (count < k) indices.data[count] = static_cast<int32_t>(last);

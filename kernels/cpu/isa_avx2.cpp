@@ -1,4 +1,5 @@
 // x86-64 with AVX2, FMA and BMI2 (Intel since 2013, AMD since 2015).
+// blocks.inl, quantize.inl and geometric_levels.inl say what each of these primitives must compute.
 #include "blocks.h"
 
 #if defined(__x86_64__)
@@ -45,10 +46,12 @@ inline Codes narrow(const I* x) {
     const __m256i second = _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]);
     return (Codes)_mm256_packs_epi16(first, second);
 }
+// The packs of narrow() work within each 128 bits, so its groups of four bytes are in the order 0, 2, 4, 6, 1, 3, 5, 7.
 inline Codes in_order(Codes x) {
     return (Codes)_mm256_permutevar8x32_epi32((__m256i)x, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
 }
 inline Packed pack_fours(Codes x) {
+    // Each pair of bytes becomes first + 16 * second.
     const __m256i pairs = _mm256_maddubs_epi16((__m256i)x, _mm256_set1_epi16(0x1001));
     const __m256i bytes = _mm256_packus_epi16(pairs, pairs);
     return (Packed)_mm_unpacklo_epi16(_mm256_castsi256_si128(bytes), _mm256_extracti128_si256(bytes, 1));

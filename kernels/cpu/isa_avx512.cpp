@@ -1,4 +1,5 @@
 // x86-64 with AVX-512 F, BW, DQ and VL.
+// blocks.inl, quantize.inl and geometric_levels.inl say what each of these primitives must compute.
 #include "blocks.h"
 
 #if defined(__x86_64__)
@@ -50,6 +51,7 @@ inline Codes narrow(const I* x) {
     const __m512i second = _mm512_maskz_packs_epi32(~0u, (__m512i)x[2], (__m512i)x[3]);
     return (Codes)_mm512_maskz_packs_epi16(~0ull, first, second);
 }
+// The packs of narrow() work within each 128 bits, so its 4 x 4 groups of four bytes must be transposed.
 inline Codes in_order(Codes x) {
     const __m512i order = _mm512_setr_epi32(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
     return (Codes)_mm512_maskz_permutexvar_epi32(0xffff, order, (__m512i)x);

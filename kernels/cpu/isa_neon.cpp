@@ -1,4 +1,5 @@
 // 64-bit Arm with NEON, which every such processor has.
+// blocks.inl, quantize.inl and geometric_levels.inl say what each of these primitives must compute.
 #include "blocks.h"
 
 #if defined(__aarch64__) && defined(__AARCH64EL__)

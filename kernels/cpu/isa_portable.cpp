@@ -1,4 +1,5 @@
 // Any processor: four lanes, with whatever vector instructions the compiler finds.
+// blocks.inl, quantize.inl and geometric_levels.inl say what each of these primitives must compute.
 #include "blocks.h"
 
 namespace {
@@ -38,6 +39,7 @@ inline Halves high_products(Halves x, Halves y) {
     return x;
 }
 
+// The only caller passes a y whose 16-bit halves are all equal, so y[0] stands for all of them.
 inline U first_halves(U x, U y) {
     return U{(x[0] & 0xffff) | y[0] << 16, x[0] >> 16 | y[0] << 16,
              (x[1] & 0xffff) | y[0] << 16, x[1] >> 16 | y[0] << 16};

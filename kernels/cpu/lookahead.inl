@@ -1,5 +1,5 @@
 // The part of blocks.inl with the two passes of lookahead gossip. hpc_fl/compression/backends/lookahead.py has the
-// formulas. A last block that is not whole is copied to a padded one.
+// formulas. A last block that is not whole is copied to a padded one. `shared` is named `public` in Python.
 namespace {
 
 constexpr int SIGN_VECTORS = SIGN_BLOCK / W;
@@ -13,6 +13,7 @@ template <int step = 1>
         return vectors_by_halves<2 * step>(x) + vectors_by_halves<2 * step>(x + step);
 }
 
+// Sums a block in the reference's order: first across its vectors, and then across the lanes.
 inline float sum_by_halves(const F (&x)[SIGN_VECTORS]) {
     F sum = vectors_by_halves(x);
 #pragma GCC unroll 4
@@ -20,7 +21,8 @@ inline float sum_by_halves(const F (&x)[SIGN_VECTORS]) {
     return sum[0];
 }
 
-// Returns the block's sign bits.
+// Returns the sign bits of a block's difference, and writes its mean magnitude and its sum of squares. `length` is the
+// number of its elements without padding.
 [[gnu::always_inline]] inline uint64_t encode_block(const float* x, const float* shared, const float* residual,
                                                     float length, float* scale, float* square) {
     F magnitudes[SIGN_VECTORS], squares[SIGN_VECTORS];
@@ -110,6 +112,7 @@ void store_difference(const float* x, const float* shared, float* residual, int6
         trend[k] = load(terms.trend + i + k * W) * 0.5f;
         rest[k] = (load(terms.residual + i + k * W) + load(terms.x + i + k * W)) - shared[k];
     }
+    // Decodes the payload sources[place], and adds it to the state. The first is the node's own.
     const auto take = [&](int64_t place, auto is_own) {
         const int64_t source = terms.sources[place];
         const float weight = terms.weights[place];

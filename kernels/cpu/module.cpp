@@ -22,7 +22,7 @@ constexpr int64_t FEW = 4096;  // calls on at most this many elements keep the G
 template <typename T>
 bool is_format(const char* format) {
     if (*format == '=') ++format;
-    if (!*format || format[1]) return false;
+    if (!*format || format[1]) return false;  // A plain number has a format of exactly one letter.
     if constexpr (std::is_same_v<T, float>) return *format == 'f';
     if constexpr (std::is_same_v<T, double>) return *format == 'd';
     if constexpr (std::is_same_v<T, uint16_t>) return *format == 'H';
@@ -33,23 +33,26 @@ bool is_format(const char* format) {
     if constexpr (std::is_same_v<T, int64_t>) return *format == 'l' || *format == 'q';
 }
 
+// Returns the elements of a kernel's argument. Any number converts to double, and counts as 0.
 template <typename T, int dimensions>
 int64_t size_of(const Array<T, dimensions>& array) { return array.size; }
 int64_t size_of(double) { return 0; }
 
-// Wraps a kernel for Python, and releases the GIL for large inputs.
+// Wraps a kernel for Python, and releases the GIL for large inputs. The specialisation below deduces the kernel's
+// parameters. Python passes the three fields of its Run first, and then the kernel's other arguments.
 template <auto kernel>
 struct Entry;
 
 template <typename Result, typename... Arguments, Result (*kernel)(const Run&, Arguments...)>
 struct Entry<kernel> {
     static Result call(int32_t isa, int32_t threads, int64_t grain, Arguments... arguments) {
-        std::optional<nb::gil_scoped_release> released;
+        std::optional<nb::gil_scoped_release> released;  // Its destructor takes the GIL again.
         if (std::max({size_of(arguments)...}) > FEW) released.emplace();
         return kernel({blocks_of(isa), threads, grain}, arguments...);
     }
 };
 
+// Binds ShortRow<T> as the class `name`. It points into the row and the slots, so it keeps both arrays alive.
 template <typename T>
 void bind_short_row(nb::module_& module, const char* name) {
     nb::class_<ShortRow<T>>(module, name)
@@ -59,12 +62,14 @@ void bind_short_row(nb::module_& module, const char* name) {
         .def("mix", &ShortRow<T>::mix);
 }
 
+// Translates a Refused into the Python exception that refusal.py builds. Other exceptions pass on to nanobind.
 void raise(const std::exception_ptr& thrown, void*) {
     try {
         std::rethrow_exception(thrown);
     } catch (const Refused& refused) {
-        const nb::object error = nb::module_::import_("hpc_fl.compression.backends.refusal")
-                                     .attr("refusal")(static_cast<int>(refused.refusal), refused.a, refused.b, refused.c);
+        const nb::object error =
+            nb::module_::import_("hpc_fl.compression.backends.refusal")
+                .attr("refusal")(static_cast<int>(refused.refusal), refused.a, refused.b, refused.c);
         PyErr_SetObject(error.type().ptr(), error.ptr());
     }
 }
@@ -82,8 +87,9 @@ struct array_caster {
     array_caster(const array_caster&) = delete;
     ~array_caster() { PyBuffer_Release(&held); }
 
+    // Fills `value`, which NB_TYPE_CASTER declares. Returning false makes nanobind raise TypeError.
     bool from_python(handle from, uint32_t, cleanup_list*) noexcept {
-        if (from.is_none()) return has_arg_defaults_v<View>;
+        if (from.is_none()) return has_arg_defaults_v<View>;  // Only a Maybe accepts None.
         const int wanted = PyBUF_FORMAT | PyBUF_C_CONTIGUOUS | (std::is_const_v<T> ? 0 : PyBUF_WRITABLE);
         if (PyObject_GetBuffer(from.ptr(), &held, wanted)) {
             PyErr_Clear();
@@ -104,6 +110,7 @@ template <typename T, int dimensions>
 struct type_caster<Array<T, dimensions>> : array_caster<Array<T, dimensions>, T, dimensions> {};
 template <typename T>
 struct type_caster<Maybe<T>> : array_caster<Maybe<T>, T, 1> {};
+// This trait makes nanobind pass None to the caster, as it does for std::optional.
 template <typename T>
 struct has_arg_defaults<Maybe<T>> : std::true_type {};
 

@@ -42,6 +42,7 @@ void add_quantize(const Run& run, Array<const float> g, Maybe<const float> e, Ma
         const int64_t stop = group_begin(n, size, threads, part + 1);
         for (int64_t begin = group_begin(n, size, threads, part); begin < stop; begin += size) {
             const int64_t end = std::min(begin + size, n);
+            // The first pass adds the residual and finds the group's scale. The second pass rounds.
             uint32_t group_max = 0;
             for_blocks(begin, end, [&](int64_t i, int64_t length) {
                 group_max = std::max(group_max, blocks.add(g.from(i), e.from(i), c ? c.from(i) : total, length));
@@ -81,6 +82,7 @@ void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const f
     const int64_t n = out.size;
     require_format(n, width, size, codes.size, scales.size);
     const int32_t threads = run.threads(n);
+    // Decodes a block to `sum`, in ranges that each lie in one group and so have one scale.
     const auto add = [&](int64_t first, int64_t length, float* sum) {
         for (int64_t i = first, stop; i < first + length; i = stop) {
             stop = std::min(first + length, (i / size + 1) * size);

@@ -39,6 +39,8 @@ inline Codes signed_codes(Codes levels, const F* x, int width) {
     return levels | (negative & sign);
 }
 
+// The constants of one block, in every lane: `levels` is the highest level L, `inverse` is L / scale, and `unit` is
+// scale / L. k0 and k1 are the halves of the random key.
 struct Quantizer {
     F inverse, levels, unit;
     int width;
@@ -54,6 +56,7 @@ struct Quantizer {
         I q[4];
         // Each step runs on all four vectors, so that consecutive instructions are independent.
         for (int i = 0; i < 4; ++i) values[i] = load(x + i * W);
+        // size starts as a uniform number u in (0, 1), becomes min(|x| * inverse + u, L), and finally the decoded size.
         for (int i = 0; i < 4; i += 2) {
             size[i] = (F)first_halves(random[i / 2], exponent) - (128 - 0x1p-17f);
             size[i + 1] = (F)second_halves(random[i / 2], exponent) - (128 - 0x1p-17f);
@@ -93,6 +96,7 @@ inline uint8_t* pack(Codes bytes, int width, uint8_t* codes, const uint8_t* end)
     return codes;
 }
 
+// Quantises n elements, whose first pair has the number `pair` in the buffer. `fours` selects the packing of 4 bits.
 template <bool fours>
 void quantize_in(Quantizer quantizer, float* x, int64_t n, uint64_t pair, uint8_t* codes, const float* next_g,
                  const float* next_e) {
@@ -114,7 +118,7 @@ void quantize_in(Quantizer quantizer, float* x, int64_t n, uint64_t pair, uint8_
         } else
             codes = pack(bytes, quantizer.width, codes, end);
     }
-    if (i < n) {
+    if (i < n) {  // The last elements are padded with zeros to a whole TURN.
         float rest[TURN] = {};
         __builtin_memcpy(rest, x + i, (n - i) * 4);
         pack(quantizer.turn(rest, pairs), quantizer.width, codes, end);
@@ -162,6 +166,7 @@ void dequantize(const uint8_t* codes, const uint8_t* end, int width, float scale
     const auto add = [=](const uint8_t* from, const Places& places, float* to) {
         const I code = unpack(from, places.bytes, places.bits);  // the upper bits belong to other codes
         const F size = __builtin_convertvector(code & levels, F) * unit;
+        // The shift moves the code's sign to bit 31.
         store(to, load(to) + float_of(bits_of(size) | (code << (32 - width) & INT32_MIN)) * weight);
     };
     const auto add_group = [=](const uint8_t* from, float* to) {
@@ -174,6 +179,7 @@ void dequantize(const uint8_t* codes, const uint8_t* end, int width, float scale
         prefetch(out + i);
         add_group(codes, out + i);
     }
+    // Near the end, a load would read past the codes or the output, so both are copied to padded arrays.
     for (; i < n; i += GROUP, codes += GROUP / 8 * width) {
         const int64_t length = n - i < GROUP ? n - i : GROUP;
         float rest[GROUP] = {};

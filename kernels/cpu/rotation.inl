@@ -94,6 +94,7 @@ inline void add_tile(const Dealt& dealt, const Tile& tile, int64_t first, int64_
 
 // Writes the signs and scales of a group's first `lanes` blocks, and replaces y by what they decode to.
 inline void encode_group(F* y, uint8_t* bits, uint16_t* scales, int64_t lanes) {
+    // Each lane holds one block. It is summed in parts of 8 elements and then by halves, in the order of a GPU's warp.
     constexpr int PARTS = ROTATED_BLOCK / 8;
     F abs_sums[PARTS], squares[PARTS];
     U words[ROTATED_BLOCK / 32] = {};
@@ -135,6 +136,7 @@ void encode_rotated(const Dealt& dealt, int64_t begin, int64_t end, const float*
     Tile tile;
     for (int64_t first = begin; first < end; first += TILE_BLOCKS) {
         const int64_t width = end - first < TILE_BLOCKS ? end - first : TILE_BLOCKS;
+        // 1. Load x - sent, times the rotation's factors. Element j of neighbouring blocks is consecutive in memory.
         for (int j = 0; j < ROTATED_BLOCK; ++j) {
             const int64_t i = j * dealt.blocks + first;
             const int64_t length = present(dealt, i, width);
@@ -147,11 +149,13 @@ void encode_rotated(const Dealt& dealt, int64_t begin, int64_t end, const float*
                     tile.of[b / W][j][b % W] = (b < length ? x[i + b] - sent[i + b] : 0.0f) * dealt.factors[j];
             }
         }
+        // 2. Transform and encode each group of W blocks, and transform what it decodes to back.
         for (int64_t g = 0, block = first; g * W < width; ++g, block += W) {
             hadamard_in_lanes(tile.of[g]);
             encode_group(tile.of[g], bits + block * (ROTATED_BLOCK / 8), scales + block, width - g * W);
             hadamard_in_lanes(tile.of[g]);
         }
+        // 3. Add that to `sent`.
         add_tile(dealt, tile, first, width, sent);
     }
 }
@@ -163,6 +167,7 @@ void add_rotated(const Dealt& dealt, int64_t begin, int64_t end, const uint8_t* 
         const int64_t width = end - first < TILE_BLOCKS ? end - first : TILE_BLOCKS;
         for (int64_t g = 0; g * W < width; ++g) {
             for (int j = 0; j < ROTATED_BLOCK; ++j) tile.of[g][j] = F{};
+            // The same blocks of the next row are dealt.blocks further on.
             for (int64_t block = first + g * W; block < m * dealt.blocks; block += dealt.blocks)
                 add_group(tile.of[g], rows + block * (ROTATED_BLOCK / 8), scales + block, width - g * W);
             hadamard_in_lanes(tile.of[g]);

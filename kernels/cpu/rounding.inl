@@ -129,6 +129,7 @@ inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
         __builtin_memcpy(codes, &ordered, sizeof ordered);
     } else if (width == 2) {
         typedef uint8_t Quarters __attribute__((vector_size(W)));
+        // Each code sits in 4 bits. Two merges of neighbours leave four codes in a byte.
         const Shorts spaced = (Shorts)pack_fours(bytes);
         const Shorts pairs = (spaced | spaced >> 2) & 0x0f0f;
         const Quarters packed = __builtin_convertvector(pairs | pairs >> 4, Quarters);
@@ -151,6 +152,7 @@ inline Codes byte_magnitudes(Codes x) {
     constexpr int count = NEAREST_BLOCK / W;
     float scale = 0, inverse = 0;
     if (top >= LEAST_SENT) {
+        // The scale is top divided by the highest level, rounded up to bf16.
         scale = float_of((bits_of(float_of(top) / static_cast<float>((1 << (width - 1)) - 1)) + 0xffff) & ~0xffffu);
         inverse = 1 / scale;
     }
@@ -200,6 +202,7 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
             dot += sizes[i] + (reaches & (sizes[i] + sizes[i]));
             outer_count += levels[i];
         }
+        // The scale is the unbiased one, capped at 1.5 times the least-squares one, and rounded to the nearest bf16.
         const float dot_product = static_cast<float>(across_lanes<plus>(dot));
         const float unbiased = static_cast<float>(sum_of_squares) / dot_product;
         const float cap =
@@ -212,6 +215,7 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
     return top;
 }
 
+// Encodes g + e in whole blocks of `size`, writes what that loses to `residual`, and returns the largest magnitude.
 // A `fixed` width other than 0 lets the compiler drop the other ways to pack.
 template <int size, int fixed>
 uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n, int given, uint8_t* codes,
@@ -278,6 +282,7 @@ uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t 
     // An owner reads a row of each rank, which are more streams than the processor prefetches by itself.
     __builtin_prefetch(codes + 256);
     uint8_t padded[NEAREST_BLOCK + READ];
+    // The last load would read past the end of the codes, so a block near it is copied first.
     if (const int bytes = NEAREST_BLOCK / 8 * width; end - codes < bytes + READ) {
         __builtin_memset(padded, 0, sizeof padded);
         codes = static_cast<const uint8_t*>(__builtin_memcpy(padded, codes, bytes));
@@ -311,6 +316,7 @@ uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t 
         const int first = i * W * width;  // the vector's first bit
         __builtin_memcpy(&word, codes + first / 32 * 4, 4);
         const U code = (U{} + word) << (U)(32 - first % 32 - width * (lane_numbers() + 1));
+        // Bit 31 of each lane is now its sign, and bit 30 its level.
         const F size = (I)(code << 1) < 0 ? F{} + 3 * step : F{} + step;
         sum[i] += float_of(bits_of(size) ^ ((I)code & INT32_MIN));
     }
@@ -360,6 +366,8 @@ void sum_rounded(const RoundedTerms& terms, int64_t first, int64_t n, const floa
     const int64_t done = n - rest;
     sum_blocks(terms, first, done, base, out, streams);
     if (!rest) return;
+
+    // The codes of the last block are padded, but `base` and `out` are not, so that block is summed in a copy.
     float last[ROTATED_BLOCK] = {};
     if (base) __builtin_memcpy(last, base + done, rest * 4);
     sum_blocks(terms, first + done, size, base ? last : nullptr, last, false);

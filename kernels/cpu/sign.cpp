@@ -92,6 +92,7 @@ void encode(const Run& run, Array<const float> g, const SignTerms* all, Maybe<co
     for_parts(threads, [&](int32_t part) {
         for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
                    [&](int64_t segment, int64_t i, int64_t length) {
+                       // A piece that starts inside a byte writes its bits to `byte`, which is merged in below.
                        uint8_t byte = 0;
                        uint8_t* const to = i % 8 ? &byte : bits.from(i / 8);
                        double sum = 0;
@@ -123,6 +124,7 @@ void decode(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<cons
     for_parts(threads, [&](int32_t part) {
         for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
                    [&](int64_t segment, int64_t i, int64_t length) {
+                       // A piece that starts inside a byte gets a copy of it with the piece's first bit at 0.
                        const uint8_t shifted = static_cast<uint8_t>(bits.data[i / 8] >> (i % 8));
                        work(i % 8 ? &shifted : bits.from(i / 8), scales.data[segment], out.from(i), length);
                    });
@@ -178,7 +180,7 @@ void majority(const Run& run, Array<const uint8_t, 2> rows, Array<uint8_t> out) 
     const int64_t nbytes = out.size;
     require(m > 0 && rows.size == m * nbytes);
     const int32_t threads = run.threads(rows.size);
-    const int planes = 64 - __builtin_clzll(static_cast<uint64_t>(m));
+    const int planes = 64 - __builtin_clzll(static_cast<uint64_t>(m));  // the bits of the largest count, m
     const uint64_t half = static_cast<uint64_t>(m) / 2;
     for_parts(threads, [&](int32_t part) {
         for_blocks(part_begin(nbytes, threads, part), part_begin(nbytes, threads, part + 1),
@@ -189,6 +191,7 @@ void majority(const Run& run, Array<const uint8_t, 2> rows, Array<uint8_t> out) 
                            for (int64_t row = 0; row < m; ++row) {
                                uint64_t carry = 0;
                                std::memcpy(&carry, rows.from(row * nbytes + at), width);
+                               // Add the row's 64 votes to the counters with a ripple carry.
                                for (int p = 0; carry; ++p) {
                                    const uint64_t both = plane[p] & carry;
                                    plane[p] ^= carry;

@@ -51,6 +51,7 @@ void write_sparse(const Run& run, Array<const int32_t> index, Array<const float>
     const int32_t* const indices = index.data;
     const int64_t* const at = starts.data;
     if (terms < 0 || at[0] != 0 || at[terms] != k || !std::is_sorted(at, at + terms + 1)) throw Refused{BOUNDS, k};
+    // Term j has the entries at[j] to at[j + 1]. Its indices must ascend strictly within 0 to n - 1.
     for (int64_t term = 0; term < terms; ++term) {
         if (at[term] == at[term + 1]) continue;
         int32_t bad = indices[at[term]] < 0 || indices[at[term + 1] - 1] >= n;
@@ -60,6 +61,7 @@ void write_sparse(const Run& run, Array<const int32_t> index, Array<const float>
     const int32_t threads = run.threads(n);
     for_parts(threads, [&](int32_t part) {
         const int64_t begin = part_begin(n, threads, part);
+        // Each thread writes a range of `out`. next[term] is the term's first entry that it has yet to add.
         std::vector<int64_t> next(terms);
         for (int64_t term = 0; term < terms; ++term)
             next[term] = std::lower_bound(indices + at[term], indices + at[term + 1], begin) - indices;
@@ -89,6 +91,7 @@ int64_t merge_add(const Run&, Array<const int32_t> a_index, Array<const float> a
     int64_t i = 0;
     int64_t j = 0;
     int64_t k = 0;
+    // i and j are the next entries of a and b, and k counts the output. Equal indices take both, and add their values.
     while (i < a && j < b) {
         const int32_t left = a_indices[i];
         const int32_t right = b_indices[j];

@@ -12,6 +12,7 @@ int64_t add_threshold(const Run& run, Array<const float> g, Maybe<const float> e
     require_update(g, e, c);
     require(tau >= 0 && indices.size == n && values.size == n);
     const int32_t threads = run.threads(n);
+    // select takes the magnitudes from `bar` on, so the key after tau's selects those that exceed tau.
     const uint32_t bar = std::min(key_of(static_cast<float>(tau)), INFINITE) + 1;
     const bool streams = run.streams(n) && c.data != g.data;
     std::vector<Found> parts(threads);
@@ -27,6 +28,7 @@ int64_t add_threshold(const Run& run, Array<const float> g, Maybe<const float> e
         parts[part] = found;
         return largest;
     });
+    // Each thread has written its selection at the start of its own part. Close the gaps between them.
     int64_t total = 0;
     for (const Found& found : parts) {
         std::memmove(indices.from(total), found.indices, found.count * sizeof *found.indices);

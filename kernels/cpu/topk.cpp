@@ -31,6 +31,7 @@ struct Source {
     const float* e_from(int64_t i) const { return e ? e + i : nullptr; }
 };
 
+// The keys that bracket the k-th magnitude, and its estimate between them. An `upper` of 0 means no guess.
 struct Guess {
     uint32_t lower, middle, upper;
 };
@@ -83,12 +84,14 @@ class TopK {
         for_parts(threads_, [&](int32_t part) {
             const int64_t last = size * (part + 1) / threads_;
             for (int64_t j = size * part / threads_; j < last; ++j) {
+                // Sample j is at a pseudo-random place in the j-th of `size` equal ranges.
                 const uint64_t begin = j * stride >> 32;
                 const uint64_t end = (j + 1) * stride >> 32;
                 const uint64_t random = (j + 1) * 0x9e3779b97f4a7c15u >> 32;
                 keys[j] = key_of(source_.at(static_cast<int64_t>(begin + (random * (end - begin) >> 32))));
             }
         });
+        // The k-th magnitude is expected at this rank in the sample, with a standard deviation of about sqrt(rank).
         const double rank = static_cast<double>(k_) * size / n_;
         const int64_t slack = size == n_ ? 1 : static_cast<int64_t>(4 * std::sqrt(rank)) + 4;
         const int64_t place = static_cast<int64_t>(rank);
@@ -116,6 +119,7 @@ class TopK {
             int prunes = 0;
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
+                           // Prune the list if this block might overflow it.
                            if (found.count + length > found.room && lower < MAGNITUDE) {
                                if (++prunes > MAX_PRUNES) full = true;
                                // After giving up, the pass still writes c but collects nothing more.
@@ -145,6 +149,7 @@ class TopK {
             const int32_t index = found.indices[j];
             const uint32_t key = key_of(value);
             const bool stays = key > bar || (key == bar && ties-- > 0);
+            // The pass has zeroed this element in c, but it will not be selected after all.
             if (c_ && !stays && key >= guess.middle) c_[index] = value;
             found.indices[kept] = index;
             found.values[kept] = value;
@@ -160,6 +165,7 @@ class TopK {
         return count;
     }
 
+    // Restores the candidates that a failed guess has zeroed in c.
     void undo(const Guess& guess) {
         if (!c_) return;
         for (const Found& found : found_)
@@ -196,6 +202,7 @@ class TopK {
         constexpr int BITS = 11;
         constexpr uint32_t LAST = (1u << BITS) - 1;
         const uint32_t low = guess.lower;
+        // The guess's range takes up at most a quarter of the bins.
         const int shift = std::max(0, 34 - __builtin_clz((guess.upper - low) | 1) - BITS);
         const auto bin_of = [=](float value) { return std::min((key_of(value) - low) >> shift, LAST); };
         std::vector<uint32_t> counts(count << BITS, 0);
@@ -216,6 +223,7 @@ class TopK {
             for (int32_t part = 0; part < count; ++part) in_bin += counts[(part << BITS) + bin];
         }
 
+        // Collect the keys of that bin, each list's at its own offset, and select among them.
         std::vector<uint32_t> keys(in_bin);
         for_parts(count, [&](int32_t part) {
             const Found found = lists[part];
@@ -245,6 +253,7 @@ class TopK {
             float block_values[BLOCK];
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
+                           // Once this thread has taken all its ties, only magnitudes above `bar` are collected.
                            Found found{block_indices, block_values, 0, BLOCK};
                            blocks_.select(source_.g + i, source_.e_from(i), nullptr, length, i,
                                           bar + (output.ties == 0), INFINITE, &found, false);
@@ -339,6 +348,7 @@ class TopK {
         for (int64_t w = 0; w < wrong_count; ++w)
             __builtin_prefetch(c_ + indices[std::max(wrong[w], ~wrong[w])], 1, 2);
         for (int64_t w = 0; w < wrong_count; ++w) {
+            // The larger of a number and its complement is the candidate's position.
             const int32_t j = std::max(wrong[w], ~wrong[w]);
             c_[indices[j]] = wrong[w] < 0 ? 0 : values[j];
         }

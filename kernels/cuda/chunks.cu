@@ -9,6 +9,7 @@ constexpr int HELD = TILE / THREADS;  // elements per thread, with stride THREAD
 constexpr int FIT_ITERATIONS = 2;
 constexpr float LARGEST = 3.40282346638528859812e38f;
 
+// Returns the nearest level: magnitude / scale is rounded to bits / 2 mantissa bits, and such floats count from 1.
 DEVICE int level_of(float magnitude, float scale, int bits) {
     const int mantissa = bits / 2;
     const int dropped = 23 - mantissa;
@@ -16,6 +17,7 @@ DEVICE int level_of(float magnitude, float scale, int bits) {
     return min(max((int)(key >> dropped) - (127 << mantissa), 0), (1 << (bits - 1)) - 1);
 }
 
+// Returns the multiple of the scale that a level stands for.
 DEVICE float factor(int level, int bits) {
     return __uint_as_float((u32)(level + (127 << bits / 2)) << (23 - bits / 2));
 }
@@ -59,6 +61,7 @@ DEVICE u32 kth_magnitude(const float (&x)[HELD], u32 k, u32* counts) {
     return threshold;
 }
 
+// A thread block encodes one chunk. `start` is the chunk's first element, and `first` its first entry in the output.
 KERNEL(THREADS)
 chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int keep, int bits, int low, u8* codes,
               float* scales, int* steps, u64* status) {
@@ -95,6 +98,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
         if (lane() == 0) runs[j * WARPS + warp()] = pair(__popc(greater[j]), __popc(equal[j]));
     }
     __syncthreads();
+    // The first warp replaces each run's pair of counts, greater and equal, by their sums over the earlier runs.
     if (warp() == 0) {
         u32 sum = 0;
         for (int run = lane(); run < HELD * WARPS; run += 32) {
@@ -114,7 +118,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
 #pragma unroll
     for (int j = 0; j < HELD; ++j) {
         const u32 run = runs[j * WARPS + warp()];
-        const u32 same = (run >> 16) + __popc(equal[j] & lower_lanes);
+        const u32 same = (run >> 16) + __popc(equal[j] & lower_lanes);  // the ties before this element
         const bool is_greater = greater[j] >> lane() & 1;
         const bool is_equal = equal[j] >> lane() & 1;
         if (!is_greater && !(is_equal && same < ties)) continue;
@@ -123,6 +127,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
         taken[place] = x[j];
         selected_mask |= 1u << j;
     }
+    // A chunk with fewer than k non-zeros is padded with positions past its end.
     for (int p = selected + threadIdx.x; p < k; p += THREADS) places[p] = length + p - selected;
     __syncthreads();
 
@@ -176,6 +181,7 @@ chunks_decode(const u8* codes, i64 nbytes, const float* scales, const int* ones,
         if (active) {
             const i64 byte = at * width / 8;
             code = load_word(codes + byte, nbytes - byte) >> at * width % 8 & ((1u << width) - 1);
+            // The step is the gap plus 1. The gap's high bits are the zeros before its set bit in the unary code.
             step = ((i64)ones[at] - (at ? ones[at - 1] : -1) - 1) * (1 << low) + (code >> bits) + 1;
         }
         const i64 place = last + warp_scan(step);

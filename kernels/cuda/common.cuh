@@ -37,6 +37,7 @@ enum Error {
 };
 constexpr int RESULT = 3;
 
+// Records an error with its two numbers, unless an earlier one has been recorded.
 DEVICE void note(u64* status, Error error, u64 a = 0, u64 b = 0) {
     if (atomicCAS(&status[0], 0ull, (u64)error) == 0) {
         status[1] = a;
@@ -113,6 +114,7 @@ DEVICE T warp_scan(T x) {
 
 // The unnormalised Hadamard transform of a warp's 256 elements. The butterflies of distance 1 to 4 stay in a lane,
 // and those of 8 to 128 pair two lanes.
+// Lane l holds the elements 8 l to 8 l + 7.
 DEVICE void hadamard(float (&x)[8]) {
 #pragma unroll
     for (int d = 1; d < 8; d <<= 1) {
@@ -137,6 +139,7 @@ DEVICE void hadamard(float (&x)[8]) {
 // atomic ticket, so all predecessors have started in any block schedule. The flag and the sum share one word, so no
 // fence is needed between them.
 
+// A tile's state is 0 until it publishes. Then its top two bits say whether the rest is its own sum or a prefix.
 constexpr u64 PARTIAL = 1ull << 62;
 constexpr u64 PREFIX = 2ull << 62;
 constexpr u64 SUM = PARTIAL - 1;
@@ -174,6 +177,7 @@ DEVICE u64 widen(u32 pair) { return (u64)(pair & 0xFFFF) << 31 | pair >> 16; }
 DEVICE u64 first_of(u64 wide) { return wide >> 31; }
 DEVICE u64 second_of(u64 wide) { return wide & 0x7FFFFFFF; }
 
+// A block's shared memory for take_ticket and number.
 struct Ordered {
     u32 counts[32];
     u32 tile;

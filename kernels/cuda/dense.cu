@@ -45,11 +45,13 @@ dense_scale_add(const float* x, float weight, const float* y, float* out, i64 n,
 // The conversions use integers, because NVRTC has no cuda_fp16.h without the toolkit's headers.
 DEVICE u16 narrowed(float x, bool bf16) {
     if (magnitude(x) > INFINITE) return bf16 ? 0x7FC0 : 0x7E00;
-    const u32 size = min(magnitude(x), bf16 ? 0x7F7F0000u : 0x477FE000u);
+    const u32 size = min(magnitude(x), bf16 ? 0x7F7F0000u : 0x477FE000u);  // Saturate at the largest finite value.
     const u32 sign = __float_as_uint(x) >> 16 & 0x8000;
+    // Adding the lowest bit that is kept makes a tie round to even.
     if (bf16) return (u16)(sign | (size + 0x7FFF + (size >> 16 & 1)) >> 16);
     // One unit in the last place of 0.5 is the smallest fp16 subnormal, so the addition does the rounding.
     if (size < 113u << 23) return (u16)(sign | (__float_as_uint(__fadd_rn(__uint_as_float(size), 0.5f)) - 0x3F000000u));
+    // A normal fp16 number has an exponent bias that is smaller by 112, and 13 mantissa bits fewer.
     return (u16)(sign | (size - (112u << 23) + 0xFFF + (size >> 13 & 1)) >> 13);
 }
 
@@ -57,7 +59,9 @@ DEVICE float widened(u32 half, bool bf16) {
     if (bf16) return __uint_as_float(half << 16);
     const u32 size = half & 0x7FFF;
     const u32 sign = (half & 0x8000) << 16;
+    // An fp16 subnormal counts in units of 2^-24.
     if (size < 0x400) return __uint_as_float(sign | __float_as_uint(__fmul_rn((float)size, 5.9604644775390625e-8f)));
+    // The exponent biases differ by 127 - 15 = 112. Twice that takes infinity and NaN to the exponent 255.
     return __uint_as_float(sign | ((size << 13) + (size >= 0x7C00 ? 224u << 23 : 112u << 23)));
 }
 

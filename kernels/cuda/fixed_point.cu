@@ -47,10 +47,11 @@ fixed_encode(const float* x, i64 n, i64 first, const signed char* exponents, con
     const float product = __fmul_rn(x[i], scale_of(i, first, exponents, scales));
     const float scaled = fabsf(product) < TWO_TO_31 ? product : -TWO_TO_31;
     int integer = (int)(key ? scaled : rintf(scaled));
-    if (key) {
+    if (key) {  // Round stochastically. The fraction and the random bits count in units of 2^-16.
         const int fraction = (int)__fmul_rn(__fsub_rn(scaled, (float)integer), 65536.0f);
         integer = min(max(integer + ((fraction + random_bits(key, (u64)(first + i))) >> 16), -largest), largest);
     }
+    // The lowest field overwrites the word, and any other is added to it.
     words[i] = (shift ? words[i] : 0u) + (((u32)integer + (u32)largest) << shift);
 }
 
@@ -63,6 +64,7 @@ fixed_decode(const u32* words, i64 n, i64 first, const signed char* exponents, c
     out[i] = __fmul_rn((float)integer, scale_of(i, first, exponents, scales));
 }
 
+// Adds the first `added` rows of masks to the words, and subtracts the others, modulo 2^32.
 KERNEL(THREADS)
 fixed_masks(const u32* masks, i64 rows, i64 n, i64 added, u32* words) {
     const i64 i = element();

@@ -10,8 +10,10 @@ DEVICE u32 gap_before(const int* indices, i64 j) {
     return (u32)((i64)indices[j] - (j ? (i64)indices[j - 1] : -1) - 1);
 }
 
+// Returns the bytes of a gap's code: its 32 - clz bits divided by 7, rounded up.
 DEVICE u32 bytes_of(u32 gap) { return gap ? (38 - __clz(gap)) / 7 : 1; }
 
+// A thread encodes QUADS gaps. A prefix sum of their lengths, over all blocks, gives each one's first byte.
 KERNEL(THREADS)
 gaps_encode(const int* indices, i64 k, u8* out, u32* tickets, u64* states, u64* status) {
     __shared__ Ordered shared;
@@ -49,6 +51,7 @@ DEVICE u64 gap_ending_at(const u8* code, i64 p) {
     return gap;
 }
 
+// Returns whether byte p is the fifth continuation byte in a row.
 DEVICE bool too_long_at(const u8* code, i64 p) {
     for (int d = 0; d <= 4; ++d)
         if (p < d || !(code[p - d] & 0x80)) return false;
@@ -123,6 +126,7 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
     if (threadIdx.x == 0 && base + THREADS * 4 >= size) gaps->found = bases[0] + tile_ends;
 }
 
+// One thread reports the earliest error of gaps_decode, or else a code that has too few gaps or ends inside one.
 KERNEL(32)
 gaps_finish(const u8* code, i64 size, i64 n, i64 k, const Gaps* gaps, u64* status) {
     if (threadIdx.x) return;
@@ -144,6 +148,7 @@ mask_encode(const int* indices, i64 k, u8* mask, i64 nbytes) {
     mask[byte] = (u8)bits;
 }
 
+// A thread reads QUADS words of the mask. A prefix sum of their set bits gives each word's place in `indices`.
 KERNEL(THREADS)
 mask_decode(const u8* mask, i64 nbytes, i64 n, i64 k, int* indices, u32* tickets, u64* states, u64* status) {
     __shared__ Ordered shared;
@@ -163,6 +168,7 @@ mask_decode(const u8* mask, i64 nbytes, i64 n, i64 k, int* indices, u32* tickets
         for (u32 word = words[r]; word && place < (u64)k; word &= word - 1)
             indices[place++] = (int)(first + __ffs(word) - 1);
     }
+    // The first thread of the last tile knows the total, and validates it.
     if (threadIdx.x || base + THREADS * QUADS * 4 < nbytes) return;
     const u64 set_bits = first_of(shared.before + shared.total);
     const bool has_bit_past_end = n % 8 && mask[nbytes - 1] >> n % 8;

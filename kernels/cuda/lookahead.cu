@@ -4,6 +4,8 @@
 //   lookahead_mix      40 + 3 k / 16 B, for k payloads
 //   lookahead_store    16.06 B, under top-k
 //   lookahead_sparse   36 B, and 8 B for each selected element
+//
+// `shared` is the array that is named `public` in Python. It is in global memory.
 #include "common.cuh"
 
 constexpr int SIGN_BLOCK = 64;
@@ -26,6 +28,7 @@ lookahead_encode(i64 n, const float* x, const float* shared, const float* residu
         for (int half = 0; half < 2; ++half) words[half] = __ballot_sync(ALL, __float_as_uint(diff[half]) >> 31);
         const float sum = warp_sum(__fadd_rn(fabsf(diff[0]), fabsf(diff[1])));
         const float square = warp_sum(__fadd_rn(__fmul_rn(diff[0], diff[0]), __fmul_rn(diff[1], diff[1])));
+        // Lanes 0 and 1 each store 32 of the block's sign bits.
         const i64 byte = start / 8 + 4 * lane();
         if (lane() < 2) store_word(bits + byte, (n + 7) / 8 - byte, lane() ? words[1] : words[0]);
         if (lane() == 0) {
@@ -35,6 +38,7 @@ lookahead_encode(i64 n, const float* x, const float* shared, const float* residu
     }
 }
 
+// A thread mixes QUADS elements, which are THREADS apart. Source 0 is the node's own payload.
 KERNEL(THREADS)
 lookahead_mix(const u8* rows, const float* scales, i64 m, const int* sources, const float* weights, i64 count,
               float step, float gain, float in_model, float kept, i64 n, float* x, float* shared, float* pull,
@@ -70,6 +74,7 @@ lookahead_mix(const u8* rows, const float* scales, i64 m, const int* sources, co
     }
 }
 
+// A warp processes CHUNK elements, one block at a time, with the lanes of lookahead_encode.
 KERNEL(THREADS)
 lookahead_store(i64 n, const float* x, const float* shared, float* residual, float* squares) {
     const i64 first = ((i64)blockIdx.x * WARPS + warp()) * CHUNK;

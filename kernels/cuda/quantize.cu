@@ -30,6 +30,7 @@ DEVICE u32 drawn(const Rule& rule, u64 pair) {
     return x ^ x >> 16;
 }
 
+// Turns 16 random bits into (half + 1/2) * 2^-16, which lies in (0, 1).
 DEVICE float uniform(u32 half) { return __fadd_rn((float)half * 1.52587890625e-5f, 7.62939453125e-6f); }
 
 // Writes the codes of 8 elements, and their residuals to c.
@@ -40,6 +41,7 @@ DEVICE void quantize_eight(const Rule& rule, float scale, i64 i, i64 n, const fl
     u32 random_bits = 0;
     for (int q = 0; q < 8; ++q) {
         if (i + q >= n) break;
+        // Two neighbouring elements share one hash, and take 16 bits of it each.
         random_bits = q % 2 ? random_bits >> 16 : drawn(rule, (u64)(i + q) / 2);
         const float share = __fmul_rn(fabsf(x[q]), inverse);
         const float level = fminf(floorf(__fadd_rn(share, uniform(random_bits & 0xFFFF))), rule.levels);
@@ -111,6 +113,7 @@ quantize_scale(const float* g, const float* e, i64 n, i64 block, float* scales, 
     if (in_one_block && lane() == 0 && top > *(volatile u32*)scale) atomicMax(scale, top);
 }
 
+// A thread encodes 8 elements with the scale that quantize_scale has found for their block.
 KERNEL(THREADS)
 quantize_large(const float* g, const float* e, float* c, i64 n, int width, i64 block, u64 key, u8* codes,
                const float* scales) {

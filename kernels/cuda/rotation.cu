@@ -22,6 +22,7 @@ DEVICE void add_dealt(float (&y)[8], const u8* flips, i64 blocks, i64 n, float* 
     }
 }
 
+// Adds a bf16 scale to each of a lane's 8 elements, negated where the element's bit is set.
 DEVICE void add_signs(float (&sum)[8], u32 bits, u32 scale_bits) {
     const float scale = __uint_as_float(scale_bits << 16);
     for (int q = 0; q < 8; ++q) sum[q] = __fadd_rn(sum[q], bits >> q & 1 ? -scale : scale);
@@ -33,7 +34,7 @@ rotation_blocks(const float* x, i64 n, const u8* flips, int inverse, float* out)
     const i64 first = start + lane() * 8;
     float y[8];
     for (int q = 0; q < 8; ++q) y[q] = first + q < n ? x[first + q] : 0.0f;
-    if (start + ROTATED_BLOCK <= n) {
+    if (start + ROTATED_BLOCK <= n) {  // A last block that is not whole is only copied.
         if (!inverse) flip(y, flips);
         hadamard(y);
         if (inverse) flip(y, flips);
@@ -64,6 +65,7 @@ rotation_encode(const float* x, i64 n, const u8* flips, float* sent, u8* bits, u
     }
     abs_sum = warp_sum(abs_sum);
     square_sum = warp_sum(square_sum);
+    // The scale is sum(y^2) / sum(|y|), truncated to bf16. The smallest normal float keeps a zero block from 0 / 0.
     const float tiny = __uint_as_float(1u << 23);
     const u32 scale = __float_as_uint(__fdiv_rn(square_sum, abs_sum < tiny ? tiny : abs_sum)) >> 16;
     bits[own_block() * 32 + lane()] = (u8)signs;

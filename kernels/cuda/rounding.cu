@@ -28,6 +28,7 @@ DEVICE u32 nearest(float x, float inverse) { return (u32)floorf(__fadd_rn(__fmul
 
 // Multiplies by the signs of a key and by 1 / sqrt(256).
 DEVICE void flip_by_key(float (&x)[8], u32 key) {
+    // Four lanes share a word of 32 signs, which is hashed with the key. Each lane takes its own byte of the result.
     const u64 word = lane() < 16 ? (lane() < 8 ? FLIPS_0 : FLIPS_1) : (lane() < 24 ? FLIPS_2 : FLIPS_3);
     const u32 fixed = (u32)(word >> 8 * (lane() & 4));
     const u32 product = key * fixed;
@@ -135,6 +136,7 @@ DEVICE float geometric_size(u32 level, u32 scale, int width) {
 
 // -- decoding ------------------------------------------------------------------------------------------------
 
+// Adds `share` times the 8 values of a lane's codes to `sum`. Rotated blocks have the magnitudes 1 and 3 times scale.
 DEVICE void add_decoded(u64 word, int width, u32 scale, float share, float (&sum)[8]) {
     const bool geometric = scale & GEOMETRIC && has_geometric_levels(width);
     const float step = geometric ? share : __fmul_rn(float_of(scale), share);
@@ -155,6 +157,8 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
              u16* scales, u64* status) {
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i - lane() * 8 >= n) return;
+
+    // 1. Add the residual, and rotate.
     const bool rotated = width <= ROTATED_WIDTH;
     const int lanes_per_block = 1 << (block_bits(width) - 3);
     float update[8];  // the lane's elements of g
@@ -167,6 +171,8 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
         flip_by_key(y, key);
         hadamard(y);
     }
+
+    // 2. The lanes of a block find its top: the largest magnitude, or with 1 bit the mean one.
     u32 top_bits = width == 1 ? mean_magnitude(y) : largest(y);
     for (int d = 1; d < lanes_per_block; d <<= 1) top_bits = max(top_bits, __shfl_xor_sync(ALL, top_bits, d));
     note_if_any(top_bits >= LIMIT, status);
@@ -174,6 +180,7 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
     const i64 block = i >> block_bits(width);
     if (block >= blocks_of(n, width)) return;
 
+    // 3. Write the codes and the scale. A block whose top is out of range keeps the levels and the scale 0.
     u32 levels[8] = {};
     u32 scale = 0;
     if (LEAST <= top_bits && top_bits < LIMIT) {
@@ -193,6 +200,7 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
     if ((lane() & (lanes_per_block - 1)) == 0) scales[block] = (u16)scale;
     if (!residual) return;
 
+    // 4. The new residual is the difference from what a receiver decodes.
     float sent[8] = {};
     add_decoded(word, width, scale, 1.0f, sent);
     if (rotated) {

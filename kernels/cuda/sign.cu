@@ -33,6 +33,7 @@ struct Chunk {
     i64 first, last;          // the first and last segment that it overlaps
 };
 
+// Returns the chunk of the calling warp.
 DEVICE Chunk chunk_of(i64 n, const i64* bounds, i64 segments) {
     Chunk chunk;
     chunk.number = (i64)blockIdx.x * WARPS + warp();
@@ -44,6 +45,7 @@ DEVICE Chunk chunk_of(i64 n, const i64* bounds, i64 segments) {
     return chunk;
 }
 
+// Returns the scale of element i. An element past the chunk's end gets that of the last one.
 DEVICE float scale_at(const float* scales, const i64* bounds, const Chunk& chunk, i64 i) {
     const i64 at = i < chunk.stop ? i : chunk.stop - 1;
     return scales[segment_of(bounds, chunk.first, chunk.last, at)];
@@ -85,6 +87,7 @@ DEVICE u32 pack_signs(const float (&x)[RUNS][4]) {
     return lane_word;
 }
 
+// Writes the sum of the chunk's magnitudes in each segment that it overlaps. The whole warp must call this.
 DEVICE void sum_segments(const float (&x)[RUNS][4], const i64* bounds, const Chunk& chunk, double* partials) {
     for (i64 s = chunk.first; s <= chunk.last; ++s) {
         const i64 low = s == chunk.first ? chunk.start : bounds[s];
@@ -150,6 +153,7 @@ sign_scales(const double* partials, const i64* bounds, i64 segments, int each, f
             for (i64 c = first; c <= last; ++c) sum += partials[c + s];
         scales[s] = high > low ? (float)(sum / (double)(high - low)) : 0.0f;
     }
+    // The long segments, which the loop above has skipped.
     for (i64 s = start; s < stop; ++s) {
         const i64 low = bounds[s];
         const i64 high = bounds[s + 1];
@@ -203,6 +207,7 @@ sign_add(const u8* bits, i64 n, const i64* bounds, i64 segments, const float* sc
     for (int j = 0; j < RUNS; ++j) {
         const i64 i = chunk.start + j * 128 + lane() * 4;
         float x[4] = {};
+        // A lane's 4 elements are the lower or the upper half of a byte.
         const u32 signs = i < n ? (u32)bits[i / 8] >> (i & 4) : 0;
         if (adds && fast)
             load_quad<true>(out, i, n, x);
@@ -219,6 +224,7 @@ sign_add(const u8* bits, i64 n, const i64* bounds, i64 segments, const float* sc
     }
 }
 
+// Writes weight * g plus m payloads to out. Payload j has the signs of row j, and steps[j] as its segments' scales.
 KERNEL(THREADS)
 sign_sum(const float* g, float weight, const u8* rows, const float* steps, i64 m, i64 n, const i64* bounds,
          i64 segments, float* out) {

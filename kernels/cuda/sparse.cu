@@ -34,6 +34,7 @@ sparse_scatter(const int* indices, const float* values, i64 k, float weight, flo
     *place = __fadd_rn(*place, __fmul_rn(weight, values[j]));
 }
 
+// A thread block writes one tile of out. For each term, it searches the first entry in the tile and adds from there.
 KERNEL(THREADS)
 sparse_write(const int* indices, const float* values, const i64* starts, i64 terms, float* out, i64 n, u64* status) {
     __shared__ float sums[TILE];
@@ -117,6 +118,7 @@ sparse_merge(const int* a_indices, const float* a_values, i64 a_size, const int*
     int merged[ITEMS];
     float sums[ITEMS];
     const u32 kept = walk(a, b, i, diagonal - i, merged, sums);
+    // A prefix sum of the kept elements, over all blocks, gives each thread's place in the output.
     u32 before[1] = {pair(__popc(kept), 0)};
     number<1>(before, states, shared);
     u64 place = first_of(shared.before + widen(before[0]));

@@ -33,6 +33,7 @@ DEVICE bool select_tile(const float* g, const float* e, float* c, i64 n, i64 sta
     return bad;
 }
 
+// A thread block selects in one tile. x[j][q] is element start + 4 THREADS j + q.
 KERNEL(THREADS)
 threshold_select(const float* g, const float* e, float* c, i64 n, float tau, int* indices, float* values,
                  u32* tickets, u64* states, u64* status) {
@@ -46,6 +47,7 @@ threshold_select(const float* g, const float* e, float* c, i64 n, float tau, int
     const bool bad = fast ? select_tile<true>(g, e, c, n, start, tau, x, taken)
                           : select_tile<false>(g, e, c, n, start, tau, x, taken);
     note_if_any(bad, status);
+    // A prefix sum of the selected elements, over all tiles, gives each run's place in the output.
     for (int j = 0; j < QUADS; ++j) before[j] = pair(__popc(taken[j]), 0);
     number<QUADS>(before, states, shared);
     for (int j = 0; j < QUADS; ++j) {
@@ -56,5 +58,6 @@ threshold_select(const float* g, const float* e, float* c, i64 n, float tau, int
             values[place++] = x[j][q];
         }
     }
+    // The last tile knows the total.
     if (threadIdx.x == 0 && base + TILE >= n) status[RESULT] = first_of(shared.before + shared.total);
 }

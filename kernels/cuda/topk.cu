@@ -15,6 +15,7 @@ constexpr int SAMPLE_THREADS = 1024;
 constexpr int SAMPLES = 32;  // per thread
 constexpr u32 NOWHERE = 0x7FFFFFFFu;
 
+// Where the k-th magnitude is searched: among the candidates, in all of c, or nowhere because it is `low` itself.
 enum Source { LIST = 0, WHOLE_BUFFER = 1, KNOWN = 2 };
 
 struct TopK {  // zero at the start of a call
@@ -108,6 +109,7 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
         if (threadIdx.x == 0) {
             // Lower the hint by 1/16 of an octave, which is 3 to 6%.
             const int lowered = (int)magnitude(finite_hint) - (1 << 19);
+            // No magnitude exceeds NOWHERE, and every magnitude exceeds -1.
             state->low = k == 0 ? (int)NOWHERE : finite_hint > 0.0f && lowered > 0 ? lowered : -1;
         }
         return;
@@ -127,7 +129,7 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
     u32 rank_left = rank;
     for (int level = 0; level < 3; ++level) {
         const int shift = digit_shift(level);
-        const int high = level == 0 ? 31 : shift + 10;
+        const int high = level == 0 ? 31 : shift + 10;  // The bits from here up must match the digits found so far.
         for (int b = threadIdx.x; b < BINS; b += SAMPLE_THREADS) bins[b] = 0;
         __syncthreads();
 #pragma unroll
@@ -151,6 +153,7 @@ struct Held {
     u32 above[QUADS], equal[QUADS];
 };
 
+// Computes a thread's elements of c = g + e, and compares them with `low`. Returns whether any is not finite.
 template <bool FAST>
 DEVICE bool add_tile(const float* g, const float* e, float* c, i64 n, i64 start, int low, Held& held) {
     bool bad = false;
@@ -199,6 +202,7 @@ DEVICE void decide(TopK* state, u64 counts, u32 k, u32 room, i64 n) {
     }
 }
 
+// A thread block processes one tile. The list takes up to `room` elements above `low`, and the first k equal to it.
 KERNEL(THREADS)
 topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, int* list_indices,
              float* list_values, TopK* state, u64* states, u64* status) {
@@ -218,6 +222,7 @@ topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, i
     for (int j = 0; j < QUADS; ++j) {
         if (!(held.above[j] | held.equal[j])) continue;
         const u64 at = shared.before + widen(before[j]);
+        // These count the earlier elements of the whole buffer that are above `low`, and equal to it.
         u64 above = first_of(at);
         u64 equal = second_of(at);
         for (int q = 0; q < 4; ++q) {
@@ -241,6 +246,7 @@ DEVICE float value_of(u32 source, const float* list_values, const float* g, cons
     return list_values[i];
 }
 
+// Finds one digit of the k-th magnitude, from a histogram of the elements that match the digits before it.
 KERNEL(THREADS)
 topk_digit(int level, const float* list_values, const float* g, const float* e, const float* c, TopK* state) {
     __shared__ u32 bins[BINS];
@@ -286,6 +292,7 @@ topk_digit(int level, const float* list_values, const float* g, const float* e, 
     }
 }
 
+// Outputs the elements above the threshold, and its first `ties` ties. Each block takes tiles until none is left.
 KERNEL(THREADS)
 topk_emit(const int* list_indices, const float* list_values, const float* g, const float* e, float* c, u32 k,
           int* indices, float* values, float* least, TopK* state, u64* states) {
@@ -319,6 +326,7 @@ topk_emit(const int* list_indices, const float* list_values, const float* g, con
             const u64 above = first_of(at);
             const u64 equal = second_of(at);
             const u64 place = above + (equal < ties ? equal : ties);
+            // Skip an element below the threshold, and a tie (the upper half of kinds[j]) once enough are taken.
             if (!kinds[j] || (kinds[j] >> 16 && equal >= ties) || place >= k) continue;
             const u32 i = (u32)(start + j * THREADS);
             const u32 index = source == WHOLE_BUFFER ? i : (u32)list_indices[i];
