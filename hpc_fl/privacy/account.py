@@ -1,4 +1,8 @@
-"""The privacy account of a run: the recorded calls of all ranks and sessions, and their epsilon."""
+"""The privacy account of a run: the recorded calls of all ranks and sessions, and their epsilon.
+
+A call is one use of the Gaussian mechanism, and an event holds its privacy parameters. ``Calls`` counts them
+by (group, event). A group is a set of protected units, such as one party's samples, and None means all units.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ class Account:
         old_names: dict[Group, str] = {party: f"party {name}" for party, name in enumerate(self.names)}
         calls: Calls = Counter()
         for (group, event), count in self.calls.items():
+            # Map the old id to a name, and the name to the new id. Any other group passes through unchanged.
             key = old_names.get(group, group)
             calls[new_ids.get(key, key), event] += count
         self.calls = calls
@@ -144,6 +149,7 @@ def worst_epsilon(calls: Calls, delta: float, relation: Relation | None = None) 
         by_group[group][event] = count
     relation = relation or relation_of(event for _, event in calls)
 
+    # The calls of the group None count for every group.
     everybody = Counter(by_group.pop(None, {}))
     # Groups with equal counts have equal epsilons, so each distinct profile is composed once.
     profiles = {frozenset(counts.items()) for counts in by_group.values()} or {frozenset()}
@@ -151,6 +157,11 @@ def worst_epsilon(calls: Calls, delta: float, relation: Relation | None = None) 
 
 
 def _against_participants(calls: Calls, delta: float, relation: Relation) -> float | None:
+    """Return the epsilon against another rank, or None if such a rank sees any update without noise.
+
+    A rank knows the cohort and its own noise. So sampling gives no amplification, and each event counts with
+    the multiplier ``participants``.
+    """
     visible: Calls = Counter()
     for (group, event), count in calls.items():
         if event.participants is None:
@@ -182,6 +193,8 @@ def decode_calls(entries: Iterable[Mapping[str, Any]]) -> Calls:
     calls: Calls = Counter()
     for entry in entries:
         drawn = entry["event"]["drawn"]
-        event = Event(**{**entry["event"], "drawn": drawn and tuple(drawn)})
+        if drawn:  # JSON has turned the pair into a list, but an event must be hashable.
+            drawn = tuple(drawn)
+        event = Event(**{**entry["event"], "drawn": drawn})
         calls.update({(group, event): int(count) for group, count in entry["counts"]})
     return calls

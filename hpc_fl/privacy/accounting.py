@@ -133,14 +133,20 @@ def epsilon_of(calls: Mapping[Event, int], delta: float, relation: Relation | No
 
 
 def _release(event: Event, replaces: bool) -> Release:
+    """Return the release for an event, under ``replace_one`` if ``replaces``, and else ``add_or_remove``."""
     if event.drawn is not None:
         return Release(event.multiplier, drawn=event.drawn)
-    return Release(event.multiplier / 2) if replaces else Release(event.multiplier, event.rate)
+    if replaces:
+        # Replacing a unit doubles the sensitivity, which is the same as halving the noise.
+        return Release(event.multiplier / 2)
+    return Release(event.multiplier, event.rate)
 
 
 @lru_cache(1 << 12)
 def _composed(releases: tuple[tuple[Release, int], ...], delta: float) -> float:
-    orders = _divergences(releases[0][0])[0]
+    """Return the epsilon of (release, count) pairs, whose Rényi divergences add up at each order."""
+    first_release = releases[0][0]
+    orders = _divergences(first_release)[0]  # All releases have the same orders.
     total = sum(count * _divergences(release)[1] for release, count in releases)
     return float(dp_accounting().rdp.compute_epsilon(orders, total, delta)[0])
 
@@ -148,7 +154,8 @@ def _composed(releases: tuple[tuple[Release, int], ...], delta: float) -> float:
 @lru_cache(1 << 14)
 def _divergences(release: Release) -> tuple[Any, NDArray[np.float64]]:
     """Return the orders and the Rényi divergences of one release."""
-    event, relation = release.event(package := dp_accounting())
+    package = dp_accounting()
+    event, relation = release.event(package)
     accountant = package.rdp.RdpAccountant(neighboring_relation=relation).compose(event)
     return accountant._orders, accountant._rdp
 
@@ -173,12 +180,14 @@ def noise_for(release: Release, epsilon: float, rounds: int, delta: float) -> fl
 
 
 def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float) -> float:
+    """Return the smallest multiplier whose ``cost``, which falls as noise grows, is at most ``epsilon``."""
     if (least := cost(_LARGEST_MULTIPLIER)) > epsilon:
         raise ConfigError(
             f"epsilon {epsilon:g} at delta {delta:g} is not within reach: a noise multiplier of "
             f"{_LARGEST_MULTIPLIER:g} still costs {least:.3g}. Use a larger epsilon or fewer rounds."
         )
 
+    # Bracket the answer between powers of ten: `high` is enough noise, and `low` is not.
     high = _LARGEST_MULTIPLIER
     while (low := high / 10) > _SMALLEST_MULTIPLIER and cost(low) <= epsilon:
         high = low
@@ -192,7 +201,8 @@ def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float
         if step < _SECANTS:
             guess = _secant((older, cost(older)), (newer, cost(newer)), epsilon)
         if guess is None or not low <= guess <= high:
-            guess = sqrt(low * high)
+            guess = sqrt(low * high)  # bisection on a logarithmic scale
+        # Keep the guess away from both ends, so that every step shrinks the bracket.
         guess = min(max(guess, low * sqrt(_TOLERANCE)), high / sqrt(_TOLERANCE))
         if cost(guess) <= epsilon:
             high = guess

@@ -87,10 +87,12 @@ class AdaptiveClip:
 
     def adapt(self) -> None:
         """Move the norm by the votes since the last call. Every rank must call this."""
+        # With noise, the actual number of voters must stay secret, so the expected number is the divisor.
         total = self.add_up(self._sum, self.vote_std) if self._noisy_sum is None else self._noisy_sum
         voters = self.expected if self.multiplier else round(self.add_up(self._voters, 0.0))
         self.discard()
         if voters:
+            # Each vote is +1/2 or -1/2, so the mean vote is the unclipped share minus 1/2.
             unclipped_share = min(1.0, max(0.0, total / voters + 0.5))
             self.norm *= exp(-_RATE * (unclipped_share - self.quantile))
 

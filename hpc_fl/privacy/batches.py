@@ -52,6 +52,7 @@ class ShuffleSampler:
         self._uses = uses
 
     def draw(self, step: int) -> PrivateBatch:
+        # The plan is indexed by (step, party), and holds only this party.
         rows = self._plan.rows[step, 0, : self._plan.sizes[step, 0]]
         return PrivateBatch(torch.from_numpy(rows), len(rows), self._uses.add(rows))
 
@@ -79,6 +80,8 @@ class PoissonSampler:
     def draw(self, step: int) -> PrivateBatch:
         if self._expected == self._samples:
             return PrivateBatch(torch.arange(self._samples), self._expected, 1)
+
+        # Draw until a position lies beyond this batch's trials. Those positions stay for later batches.
         while not len(self._included) or self._included[-1] < self._samples:
             self._extend()
         size = self._included.searchsorted(self._samples)
@@ -89,6 +92,7 @@ class PoissonSampler:
     def _extend(self) -> None:
         """Draw the geometric gaps between included samples, so that the time grows with the batch only."""
         uniforms = self._uniform(max(_GAPS_AT_ONCE, 2 * self._expected))
+        # For a uniform u, floor(log(u) / log(1 - p)) + 1 is geometric with the success probability p.
         gaps = (np.log(uniforms) / log1p(-self._expected / self._samples)).astype(np.int64) + 1
         last = self._included[-1] if len(self._included) else -1
         self._included = np.concatenate([self._included, last + gaps.cumsum()])

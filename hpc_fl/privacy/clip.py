@@ -37,6 +37,7 @@ class Clip:
         """Clip each party's rows in place. Parts of an update may be on different devices."""
         parts = [part for update in rows.values() for part in self._parts(update)]
         groups = [[part] for part in parts] if self.per_segment else [parts]
+        # Each group is clipped on its own. With this bound for each, the whole update is within the norm.
         bound = self.norm / sqrt(len(groups))
         clipped = torch.zeros(len(ids), dtype=torch.bool, device=parts[0].device)
         for group in groups:
@@ -57,7 +58,8 @@ class SummedClipCounts:
     Attributes:
         own: The counts of this rank's clipping transforms.
         published: Receives the sum.
-        add_up: Sums a number over the ranks by secure aggregation, with noise of the given deviation.
+        add_up: Sums a number over the ranks by secure aggregation. It also takes the noise's standard
+            deviation, which is 0 here.
     """
 
     own: Ledger

@@ -64,10 +64,11 @@ class DpSgd:
         """Return the description of one noisy gradient of a party with this many samples."""
         if self.sampling == "shuffle":
             return Event("sample", self.multiplier, "replace_one")
-        if self.shared_sizes is not None:
+        if self.shared_sizes is not None:  # The smallest party with samples has the largest sampling rate.
             samples = int(self.shared_sizes.min(where=self.shared_sizes > 0, initial=samples))
         expected = _expected_batch(work, samples)
-        return Event("sample", self.multiplier, rate=expected / samples if expected < samples else None)
+        rate = expected / samples if expected < samples else None  # A full batch gives no amplification.
+        return Event("sample", self.multiplier, rate=rate)
 
     def round_costs(
         self, work: LocalWork, sizes: NDArray[np.int64], parties: Iterable[int]
@@ -85,7 +86,7 @@ class DpSgd:
         steps = schedule.total(counts, ids)
         if self.sampling == "shuffle":
             # The batches of an epoch are disjoint, so each epoch that has begun costs as much as one step.
-            steps = -(-steps // schedule.per_epoch(counts))
+            steps = -(-steps // schedule.per_epoch(counts))  # rounded up
         events = {size: self.event(work, size) for size in set(counts.tolist())}
         costs = steps * gradients_per_step(work)
         yield from zip(ids, map(events.__getitem__, counts.tolist()), costs.tolist(), strict=True)
@@ -97,7 +98,11 @@ def gradients_per_step(work: LocalWork) -> int:
 
 
 def _lbfgs_evaluations(optimizer: OptimizerSpec) -> int:
-    """Torch tests ``max_eval`` after an iteration, so a step can exceed it by one evaluation."""
+    """Return the most gradients that one step of torch's L-BFGS can ask for.
+
+    Torch tests ``max_eval`` after an iteration, so a step can exceed it by one evaluation. The defaults below
+    are torch's. Without a line search, an iteration takes one gradient.
+    """
     iterations = int(optimizer.options.get("max_iter", 20))
     evaluations = max(1, int(optimizer.options.get("max_eval") or iterations * 5 // 4))
     if optimizer.options.get("line_search_fn") is not None:
@@ -167,6 +172,7 @@ class PrivateBackward:
         """
 
         def read(rows: Tensor) -> Iterator[Batch]:
+            # [:, None] makes each row an index array of its own, and so a batch of one sample.
             return store.batches(Request(party, row, secrets.randbits(64)) for row in rows.numpy()[:, None])
 
         return self._release(
@@ -188,8 +194,18 @@ class PrivateBackward:
     def _release(
         self, chunks: Callable[[], Iterable[Chunk]], example: Callable[[], Batch], divisor: int, cost: int
     ) -> Tensor:
+        """Add the noisy sum of the clipped gradients, over ``divisor``, to ``.grad``. Return the mean loss.
+
+        Args:
+            chunks: Computes the per-sample gradients and losses. It may be called twice.
+            example: Returns one sample, of which only the shapes and dtypes are used.
+            divisor: The public batch size.
+            cost: The number of events to record.
+        """
         before = _TrainedValues(self._model)
         total, loss = self._clipped_sum(chunks())
+
+        # A forward pass that writes to the parameters could store samples there, without any noise.
         if before.changed():
             # A fixed mask or a clamp writes the same values for any input, which a made-up sample shows.
             written = _TrainedValues(self._model)
@@ -197,6 +213,7 @@ class PrivateBackward:
             run_on_public_batch(lambda batch: self._model.run(batch.inputs, batch.targets), example())
             if not written.changed():  # This time, the first sample sees the same weights as the others.
                 total, loss = self._clipped_sum(chunks())
+            # Values that differ from one pass to the next depend on the input.
             if leaking := written.changed():
                 self.guard.report(leaking)
                 written.restore()
@@ -220,7 +237,7 @@ class PrivateBackward:
         for grads, losses in chunks:
             norms = total.add([grads])
             chunk_loss = losses.sum().item()
-            if not isfinite(chunk_loss + norms.sum().item()):
+            if not isfinite(chunk_loss + norms.sum().item()):  # One test covers all losses and gradients.
                 self._warn_of_non_finite_sample()
                 chunk_loss = losses.double().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0).sum().item()
             loss += chunk_loss
@@ -247,6 +264,7 @@ class _TrainedValues:
 
     def __init__(self, model: FlatModel) -> None:
         self._model = model
+        # A plain model's parameters are views of one flat tensor, which is copied and compared at once.
         self._tensors: tuple[Tensor, ...] = (model.params,) if model.plain else model.parameters
         self._copies = [tensor.detach().clone() for tensor in self._tensors]
 
@@ -313,6 +331,7 @@ class PrivateExecutor(LoopExecutor):
 
     def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
         # With known dropout masks, one more sample would shift the masks of all that follow it in the batch.
+        """Return the function that takes one of the party's local steps on a noisy gradient."""
         seed_generators(secrets.randbits(64), self._model.devices)
         samples = feed.store.samples(party_id)
         event = self._settings.event(self._work, samples)
@@ -329,7 +348,7 @@ class PrivateExecutor(LoopExecutor):
 
         def take(stepper: LocalStepper, step: int) -> Tensor:
             loss = evaluate(step)
-            if not self._work.optimizer.searches:
+            if not self._work.optimizer.searches:  # Only L-BFGS asks for further gradients within a step.
                 stepper.step(loss)
                 return loss
             objective = _IntegratedLoss(self._model, partial(evaluate, step), limit)
@@ -344,6 +363,8 @@ class PrivateExecutor(LoopExecutor):
     def _sampler(self, party_id: int, samples: int, plan: BatchPlan) -> Sampler:
         if self._settings.sampling == "poisson":
             return PoissonSampler(samples, _expected_batch(self._work, samples))
+
+        # If a round is trained in parts, the count of each sample's uses continues from part to part.
         earlier = self._unfinished.pop(party_id, None)
         uses = earlier if earlier is not None and self.part.start else SampleUses(samples)
         if self.part.stop is not None:
@@ -352,7 +373,7 @@ class PrivateExecutor(LoopExecutor):
 
     def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64]:
         """Return the party's public size. The number of its labels that are not padding is not public."""
-        return store.extents([party_id])[1]
+        return store.extents([party_id])[1]  # The extents are (first rows, row counts).
 
 
 class _IntegratedLoss:
@@ -383,6 +404,7 @@ class _IntegratedLoss:
             self._backward()
             self._gradient = self._model.collect_grads().clone()
         lowest, best_point, best_gradient = self._best
+        # Trapezoidal rule: f(x) = f(best) + (g(best) + g(x)) . (x - best) / 2
         value = lowest + dot(best_gradient + self._gradient, self._model.params - best_point) / 2
         if value < lowest:
             self._best = value, self._model.params.clone(), self._gradient
@@ -390,5 +412,6 @@ class _IntegratedLoss:
         return value
 
     def _restore_grads(self) -> None:
+        """Set each parameter's ``.grad`` to a copy of its part of the last gradient."""
         for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):
             parameter.grad = segment.of(self._gradient).to(parameter.dtype, copy=True)

@@ -19,6 +19,7 @@ from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 
+# The tags of the messages, and then the kinds of request.
 _REQUEST = 4720
 _LENGTH = 4721
 _MESSAGE = 4722
@@ -70,13 +71,13 @@ class EncryptedModel:
         self._bound = bound
         self._scheme = EncryptedSum(transport, self._ledger, adder=server, scheme=scheme).scheme
         self._most = most
-        self._terms = 1
+        self._terms = 1  # the number of ciphertexts in the model's sum: the initial values and each update
         self._integers = FixedPoint(bits=32, ranks=most + 1)
         self._exponents = exponents_of(np.full(self._n, bound, np.float32))
         self._model = self._encrypted(initial) if transport.rank == server else b""
 
     def _encrypted(self, values: Tensor) -> bytes:
-        if not values.abs().max() <= self._bound:
+        if not values.abs().max() <= self._bound:  # Unlike `>`, this also catches NaN.
             raise PrivacyError(
                 f"encrypted model: a value is above the bound of {self._bound:g}, or not finite"
             )
@@ -117,7 +118,7 @@ class EncryptedModel:
     def pull(self) -> Tensor:
         """Fetch and decrypt the current model (n,)."""
         self._request(_PULL)
-        header = np.empty(2, np.int64)
+        header = np.empty(2, np.int64)  # (bytes of the ciphertext, terms in its sum)
         self._transport.recv(header, self._server, _LENGTH)
         message = np.empty(int(header[0]), np.uint8)
         self._transport.recv(message, self._server, _MESSAGE)

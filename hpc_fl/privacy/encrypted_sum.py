@@ -26,6 +26,8 @@ from hpc_fl.privacy.masks import derive_shared_key
 from hpc_fl.privacy.secure_sum import SecureSum, add_noise
 
 _NONCE: Final = bytes(12)
+"""A fixed nonce is safe, because each key encrypts a single message."""
+# The tags of a ciphertext's length and of the ciphertext.
 _LENGTH: Final = 4711
 _MESSAGE: Final = 4712
 
@@ -56,6 +58,11 @@ class EncryptedSum(SecureSum):
         return 1
 
     def _share_key(self, kind: type[HomomorphicScheme]) -> HomomorphicScheme:
+        """Return the scheme with the key pair, or on the adder with the public key alone (collective).
+
+        One rank broadcasts the public key, and then a copy of the key pair for each rank in turn, which is
+        encrypted for that rank.
+        """
         transport = self._keys
         rank = self._keys.rank
         maker = next(other for other in range(transport.size) if other != self._adder)

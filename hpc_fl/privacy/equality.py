@@ -41,6 +41,7 @@ def first_equal(transport: Transport, values: Sequence[bytes]) -> list[list[Plac
     def blinded(point: bytes) -> str:
         return key.exchange(X25519PublicKey.from_public_bytes(point)).hex()
 
+    # once[b] holds the points of rank b, blinded by rank b alone.
     once = allgather_json(transport, [blinded(_curve_point(value)) for value in values])
     # twice[a][b] holds the points of rank b, blinded by rank a as well.
     twice = allgather_json(
@@ -49,9 +50,10 @@ def first_equal(transport: Transport, values: Sequence[bytes]) -> list[list[Plac
 
     first_places = []
     for rank, points in enumerate(once):
-        first: dict[int, Place] = {}
+        first: dict[int, Place] = {}  # by the index of each value of `rank`
         # Ranks and indices are visited in descending order, so that the first match is written last.
         for other in reversed(range(rank + 1)):
+            # The values of both ranks are compared under the scalars of both.
             index_at_other = {point: index for index, point in reversed([*enumerate(twice[rank][other])])}
             for index, point in enumerate(twice[other][rank]):
                 if point in index_at_other:

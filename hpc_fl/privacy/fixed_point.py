@@ -54,6 +54,9 @@ class FixedPoint:
         self.each = 32 // self.width
         """The number of values in a word."""
         self.largest = 2 ** (30 - carry_bits) if self.exact else 2 ** (bits - 1) - 1
+        """The integer to which a block's bound is scaled. Encoding adds it, so that no field is negative."""
+
+        # The tables have an entry for each int8 exponent e, whose block has magnitudes below 2^(e + 1).
         powers = np.arange(-128, 128).clip(ZERO_EXPONENT) + 1
         self._scales = np.ldexp(float(self.largest), -powers).astype(np.float32)
         with np.errstate(over="ignore"):  # Only with 2 bits, for the highest exponent.
@@ -100,6 +103,7 @@ class FixedPoint:
         """
         x = np.ascontiguousarray(x)
         words = np.empty(self.words(len(x)) - first, np.uint32) if out is None else out
+        # The key 0 makes the kernel round to the nearest integer.
         key = 0 if self.exact else int(random.integers(1, 2**64, dtype=np.uint64))
         for shift, part in self.fields(len(x), first, len(words)):
             values = x[part]
@@ -118,6 +122,7 @@ class FixedPoint:
             out: The whole buffer, of which the values of these words are written. It may share memory with
                 ``words`` if a word holds one value.
         """
+        # Each term was encoded with the offset `largest`.
         offset = ranks * self.largest % 2**32
         width = 32 if self.each == 1 else self.width
         for shift, part in self.fields(len(out), first, len(words)):
@@ -157,5 +162,6 @@ def largest_exponents(
     exponents: NDArray[np.int8], maximum: Callable[[NDArray[np.uint8]], NDArray[np.uint8]]
 ) -> NDArray[np.int8]:
     """Return the largest exponents of all ranks, given a collective ``maximum``. NOT_FINITE exceeds all."""
+    # The collective takes uint8. Subtracting the lowest exponent wraps NOT_FINITE (-128) round to the top.
     lowest = np.int8(ZERO_EXPONENT)
     return maximum((exponents - lowest).view(np.uint8)).view(np.int8) + lowest

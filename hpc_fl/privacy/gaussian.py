@@ -61,11 +61,13 @@ def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
     uniform = Uniform()
     scale = floor(deviation) + 1.0
     while filled < count:
+        # Propose a few more than are likely to be needed. The surplus is dropped.
         size = min(_CHUNK, int((count - filled) / _ACCEPTED) + 16)
         # A word makes one Laplace proposal: the upper 63 bits its magnitude, and the lowest bit its sign.
         words = uniform.words(size)
         magnitudes = np.floor(-scale * np.log(_unit_interval(words)))
         negative = (words & np.uint64(1)).view(np.int64)
+        # A proposal x is accepted with probability exp(-(|x| - deviation^2 / scale)^2 / (2 deviation^2)).
         acceptance = np.exp((magnitudes - deviation**2 / scale) ** 2 * (-0.5 / deviation**2))
         # Negative zeros are rejected, or zero would be drawn twice as often.
         accepted = (uniform(size) < acceptance) & (magnitudes >= negative)

@@ -20,7 +20,9 @@ from hpc_fl.privacy.fixed_point import FixedPoint, Floats
 from hpc_fl.privacy.masks import Words
 
 _WORD: Final = 4
+"""The bytes of a word."""
 _SLOTS: Final = 4096
+"""The values in a CKKS ciphertext."""
 _SIGN: Final = np.uint32(2**31)
 _CKKS_UNIT: Final = 2.0**-12
 """The value of the integer 1 under CKKS, whose error of about 2^-26 then disappears in rounding."""
@@ -72,7 +74,9 @@ class HomomorphicScheme(ABC):
 class Paillier(HomomorphicScheme):
     """Exact Paillier encryption, at about twice the bytes of float32.
 
-    The keys have 2,048 bits, which gives 112 bits of security.
+    The keys have 2,048 bits, which gives 112 bits of security. The public key is n = p q, and the private key
+    is the prime p, or 0 if it is unknown. A plaintext m, which packs many 32-bit words, is encrypted as
+    (1 + m n) r^n modulo n^2 for a random r. Multiplying ciphertexts adds their plaintexts.
     """
 
     usual_bits: ClassVar[int] = 2048
@@ -125,6 +129,8 @@ class Paillier(HomomorphicScheme):
         return self._encrypt_words(integers.encode(x, exponents, 0, np.random.default_rng(0)))
 
     def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
+        # Flipping the sign bit adds 2^31 to each integer, and the offset takes that off again. The plaintext
+        # is then the sum of x[i] 2^(32 i) with signed x[i], so sums of any number of terms need no offset.
         words = np.pad(x, (0, -len(x) % self._each)).view(np.uint32) ^ _SIGN
         return self._encrypt_words(words, self._offset)
 
@@ -142,6 +148,7 @@ class Paillier(HomomorphicScheme):
         return b"".join(ciphertexts)
 
     def _numbers(self, message: bytes) -> Iterator[Any]:
+        """Return an iterator over the ciphertexts of a message, as integers."""
         size = self._bytes
         return (gmpy2.mpz(int.from_bytes(message[i : i + size])) for i in range(0, len(message), size))
 
@@ -158,21 +165,14 @@ class Paillier(HomomorphicScheme):
         out[:] = (self._decrypt_words(message, self._offset)[: len(out)] ^ _SIGN).view(np.int32)
 
     def _decrypt_words(self, message: bytes, offset: int = 0) -> Words:
+        """Decrypt each ciphertext, add ``offset`` to the plaintext, and return the words of all of them."""
         (p, _, inverse_p), (q, _, inverse_q) = self._primes
-        # Each ciphertext is decrypted modulo p and modulo q, and the two remainders are combined.
-        plaintexts = [
-            (
-                _chinese_remainder(
-                    _l_function(ciphertext, p) * inverse_p % p,
-                    _l_function(ciphertext, q) * inverse_q % q,
-                    p,
-                    q,
-                )
-                + offset
-            )
-            % self._n
-            for ciphertext in self._numbers(message)
-        ]
+        plaintexts: list[Any] = []
+        for ciphertext in self._numbers(message):
+            # Decrypt modulo p and modulo q, and combine the two remainders.
+            modulo_p = _l_function(ciphertext, p) * inverse_p % p
+            modulo_q = _l_function(ciphertext, q) * inverse_q % q
+            plaintexts += [(_chinese_remainder(modulo_p, modulo_q, p, q) + offset) % self._n]
         return np.frombuffer(
             b"".join(int(plain).to_bytes(_WORD * self._each, "little") for plain in plaintexts), np.uint32
         )

@@ -55,12 +55,17 @@ class LayerCall:
         """
         inputs = self.inputs[rows]
         output_grad = output_grad[rows]
-        if inputs.ndim > 2:  # Both become matrices whose shared dimension is the position.
+        if inputs.ndim > 2:
+            # The layer is applied at several positions (pixels or tokens), over which the gradients add up.
+            # The output gradient becomes (samples, output features, positions).
             output_grad = output_grad.flatten(2) if self.convolution else output_grad.flatten(1, -2).mT
+
         if self.weight.requires_grad and inputs.ndim == 2:
+            # An outer product for each sample: (samples, output features, input features).
             products = out(self.weight).view(-1, *self.weight.shape)
             torch.mul(output_grad.unsqueeze(2), inputs.unsqueeze(1), out=products)
         elif self.weight.requires_grad:
+            # The inputs become (samples, positions, input features).
             inputs = self._patches(inputs, *self.convolution) if self.convolution else inputs.flatten(1, -2)
             out(self.weight).copy_(torch.bmm(output_grad, inputs).flatten(1))
         if self.bias is not None and self.bias.requires_grad:
@@ -72,6 +77,7 @@ class LayerCall:
             images = F.pad(images, (padding[1], padding[1], padding[0], padding[0]))
         for dim, size, step in zip((2, 3), self.weight.shape[2:], stride, strict=True):
             images = images.unfold(dim, size, step)
+        # The windows are now (b, channels, out height, out width, kernel height, kernel width).
         return images.permute(0, 1, 4, 5, 2, 3).flatten(4).flatten(1, 3).mT
 
 
@@ -110,6 +116,7 @@ def gather_gradients(
     tied = list[tuple[Tensor, Tensor]]()
 
     def out(parameter: Tensor) -> Tensor:
+        """Return the tensor (samples, elements) into which a layer writes this parameter's gradients."""
         if id(parameter) in unused:
             return unused.pop(id(parameter))
         total = columns[id(parameter)]
@@ -119,7 +126,7 @@ def gather_gradients(
     for call, output_grad in zip(calls, output_grads, strict=True):
         call.write_gradients(output_grad, rows, out)
         while tied:
-            Tensor.add_(*tied.pop())
+            Tensor.add_(*tied.pop())  # columns += temporary
     for column in unused.values():
         column.zero_()
     return flat
@@ -131,6 +138,7 @@ class _Checker(TorchFunctionMode):
     def __init__(self, x: Tensor, parameters: Sequence[Tensor]) -> None:
         super().__init__()
         self.batches = {id(x): x}
+        """The tensors known to have the samples along dimension 0. Holding them keeps their ids unique."""
         self.calls: list[LayerCall] = []
         self.refused = ""
         self._trained = set(map(id, parameters))
@@ -151,6 +159,7 @@ class _Checker(TorchFunctionMode):
         return result
 
     def per_sample(self, func: _Function, x: Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Allow an operation of ``_PER_SAMPLE`` if all tensors are batches with equally many dimensions."""
         others = [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Tensor)]
         if kwargs.get("inplace") or "out" in kwargs:  # The inputs and outputs of layers are needed later.
             return None
@@ -162,6 +171,7 @@ class _Checker(TorchFunctionMode):
         return x.flatten(start_dim, end_dim) if start_dim > 0 else None
 
     def movedim(self, _: _Function, x: Tensor, source: Any, destination: Any) -> Tensor | None:
+        # dim % x.ndim is 0 for the batch dimension, also if that is given as a negative index.
         keeps_batch = all(isinstance(dim, int) and dim % x.ndim for dim in (source, destination))
         return x.movedim(source, destination) if keeps_batch else None
 
@@ -169,22 +179,29 @@ class _Checker(TorchFunctionMode):
         shape = sizes[0] if len(sizes) == 1 and isinstance(sizes[0], Sequence) else sizes
         if kwargs or not shape:
             return None
+        # The model believes that its batch has one sample, so it asks for a first dimension of 1 or -1.
         keeps_batch = shape[0] == 1 or (shape[0] == -1 and prod(shape[1:]) == prod(x.shape[1:]))
         return x.reshape(len(x), *shape[1:]) if keeps_batch else None
 
     def size(self, _: _Function, x: Tensor, dim: int | None = None) -> torch.Size | int:
+        """Report the shape of a batch of one sample."""
         shape = torch.Size((1, *x.shape[1:]))
         return shape if dim is None else shape[dim]
 
     def layer(self, func: _Function, x: Tensor, *args: Any, **kwargs: Any) -> Tensor | None:
+        """Run a linear layer or a convolution, and record the call if it has a trained parameter."""
         if kwargs or not args:
             return None
-        weight, bias, *options = args if len(args) > 1 else (*args, None)
+        weight, bias, *options = args if len(args) > 1 else (*args, None)  # The bias may be omitted.
         parameters = [weight] if bias is None else [weight, bias]
+
+        # Refuse a weight that is computed from the samples, or from a trained parameter.
         if any(id(p) in self.batches or (p.requires_grad and id(p) not in self._trained) for p in parameters):
             return None
+        # With fewer dimensions than the weight, x would be taken for a single sample and not for a batch.
         if not 2 <= weight.ndim <= x.ndim or (bias is not None and bias.shape != weight.shape[:1]):
             return None
+
         convolution = None
         if func is F.conv2d:  # The options are stride, padding, dilation and groups, as nn.Conv2d gives them.
             if options[2:] != [(1, 1), 1]:

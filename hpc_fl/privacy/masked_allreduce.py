@@ -81,12 +81,13 @@ class MaskedAllreduce:
 
     def _search(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Find the maximum from its highest bits to its lowest, several bits at a time for few levels."""
-        width = next((bits for bits in (4, 2) if len(levels) << bits <= _FEW_WORDS), 1)
+        # A step finds one digit of `width` bits, by asking for all its nonzero values at once.
+        width = next((bits for bits in (4, 2) if (len(levels) << bits) <= _FEW_WORDS), 1)
         digits = np.arange(1, 1 << width, dtype=np.uint8)[:, None]
         highest = np.zeros_like(levels)
         for shift in range(_LEVEL_BITS - width, -1, -width):
             reached = self._any(levels >= highest + (digits << shift))  # (digits, levels)
-            highest += (reached * digits).max(0) << shift
+            highest += (reached * digits).max(0) << shift  # the largest digit that any rank reaches
         return highest
 
     def _any(self, flags: NDArray[np.bool_]) -> NDArray[np.bool_]:
@@ -97,12 +98,14 @@ class MaskedAllreduce:
         return words.astype(np.bool_).reshape(flags.shape)
 
     def _add(self, transport: Transport, words: NDArray[np.uint32] | NDArray[np.uint64]) -> None:
+        """Mask ``words`` and sum them over the ranks, in place (collective)."""
         if transport.size == 1 or not len(words):
             return
         self._keys = self._keys or self._agree_on_keys()
         self._calls += 1
         mask = np.empty_like(words)
         for rank, key in self._keys.items():
+            # Hashing the call's number into the key gives every call a new mask.
             KeyStream(sha256(key + self._calls.to_bytes(8)).digest()).write(mask.data.cast("B"), 0)
             apply_mask = np.add if transport.rank < rank else np.subtract
             apply_mask(words, mask, out=words)

@@ -18,6 +18,7 @@ from hpc_fl.compression.backends import cpu
 
 Words = NDArray[np.uint32]
 _BLOCK: Final = 16
+"""The bytes of an AES block."""
 _AT_ONCE: Final = 1 << 14
 """The words of each mask that are generated at once, so that several masks stay in the L2 cache."""
 _ROWS: Final = 4
@@ -57,6 +58,7 @@ class KeyStream:
             self._encryptor.reset_nonce((first // 4).to_bytes(_BLOCK))
             self._encryptor.update(_ZEROS[: first % 4 * 4])
         self._next = first + len(out) // 4
+        # In counter mode, the encryption of zeros is the key stream itself.
         for start in range(0, len(out), len(_ZEROS)):
             self._encryptor.update_into(_ZEROS[: len(out) - start], out[start:])
 

@@ -82,6 +82,8 @@ class GaussianMechanism:
     @cached_property
     def step(self) -> float:
         """The distance between grid points: a power of two that depends on public parameters only."""
+        # The grid should be fine compared with both the norm and the noise. The two lower limits keep the
+        # noise's standard deviation near 2^26 steps at most, and the norm near 2^44.
         fine = min(self.norm * 2.0**-21, self.std * 2.0**-12)
         exponent = floor(log2(max(fine, self.std * 2.0**-26, self.norm * 2.0**-44)))
         if self.min_step:
@@ -125,6 +127,7 @@ class GaussianMechanism:
         """Draw ``size`` int64 values on the host, with the fraction ``share`` of the noise's variance."""
         from hpc_fl.privacy.gaussian import discrete_gaussian  # needs the privacy extra
 
+        # In grid steps. Variances add up, hence the square root of the share, and the hypotenuse.
         std = hypot(self.std * _NORM_ERROR * share**0.5 / self.step, _SMOOTHING)
         return torch.from_numpy(discrete_gaussian(std, size))
 
@@ -139,6 +142,7 @@ class GaussianMechanism:
 
     def scales(self, norms: Tensor) -> Tensor:
         """Return the factors that clip rows and express them in grid steps. Non-finite rows get 0."""
+        # This is min(1, self.norm / norms) / step.
         return (self.norm / self.step / norms.clamp(min=self.norm)).nan_to_num_(0.0)
 
 
@@ -181,6 +185,7 @@ class ClippedSum:
 
         for totals, tensor in zip(self.integers, rows, strict=True):
             for total, part in zip(totals, parts_of(tensor), strict=True):
+                # A non-finite row has the scale 0, but NaN * 0 would still be NaN.
                 matrix = _matrix(part) if isfinite(largest) else _matrix(part).nan_to_num(0.0, 0.0, 0.0)
                 _add_rounded(total, matrix, scales.to(part.device))
         return norms
@@ -224,6 +229,7 @@ def row_norms(rows: Sequence[Tensor], wide: bool = False) -> Tensor:
 
 
 def _block_norms(matrix: Tensor, wide: bool) -> Iterator[Tensor]:
+    """Yield tensors (B, blocks) with the norms of blocks of columns. Their joint norm is that of the row."""
     if wide or matrix.dtype == torch.float64:
         yield torch.linalg.vector_norm(matrix.double(), dim=1, keepdim=True)
         return
@@ -237,6 +243,7 @@ def _block_norms(matrix: Tensor, wide: bool) -> Iterator[Tensor]:
 def _add_rounded(total: Tensor, matrix: Tensor, scales: Tensor) -> None:
     """Add the rows of ``matrix * scales``, each rounded toward zero, to ``total``."""
     integer = torch.int64 if scales.dtype == torch.float64 else torch.int32
+    # Work in tiles: few enough rows that an int32 sum cannot overflow, and few enough elements for the cache.
     height = min(len(matrix), _INT32_ROWS)
     width = (_CACHED if matrix.device.type == "cpu" else 64 * _CACHED) // height
     if height == len(matrix) and width >= len(total):

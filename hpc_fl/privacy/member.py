@@ -58,6 +58,7 @@ class Member:
         self._seed = secrets.token_bytes(32)
         self._publics: Mapping[int, PublicKeys] = {}
         self._held: dict[int, tuple[int, int]] = {}
+        """This member's shares of each member's secrets: (share of the seed, share of the private key)."""
         self._present: Set[int] | None = None
 
     @property
@@ -78,7 +79,7 @@ class Member:
         shares_by_secret = (
             split(secret, self._threshold, len(places)) for secret in (self._seed, private_key)
         )
-        shares = zip(*shares_by_secret, strict=True)
+        shares = zip(*shares_by_secret, strict=True)  # a (seed share, key share) for each member
 
         sealed = {}
         for place, (seed_share, key_share) in zip(places, shares, strict=True):
@@ -143,15 +144,16 @@ def unmasking_streams(
     if len(opened) < threshold:
         raise PrivacyError(f"secure sum: {len(opened)} members helped to open it; {threshold} are needed")
     holders = sorted(opened)[:threshold]
-    numbers = {place: i for i, place in enumerate(sorted(publics))}
-    weights = lagrange_coefficients([numbers[holder] for holder in holders])
+    # The shares were dealt in the order of the members' places.
+    share_indices = {place: index for index, place in enumerate(sorted(publics))}
+    weights = lagrange_coefficients([share_indices[holder] for holder in holders])
 
     streams = list[tuple[KeyStream, bool]]()
     for place in opened[holders[0]]:
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
-        if place in present:
+        if place in present:  # The secret is a contributor's seed, whose mask is subtracted.
             streams.append((KeyStream(secret), True))
-        else:  # A dropout's pairwise masks have not cancelled.
+        else:  # The secret is a dropout's key. The masks that it would have applied cancel the others'.
             streams += _pairwise_masks(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
     return streams
 

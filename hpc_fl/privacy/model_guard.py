@@ -61,6 +61,7 @@ class ModelGuard:
         """Call :meth:`report` if a constant has changed. Call this before anything is sent or saved."""
         self._model.require_joined()
         if not self._record.unbounded:
+            # The symmetric difference finds the tensors that have changed, appeared or disappeared.
             changed = {name for name, _ in self._digests().items() ^ self.constants.items()}
             self.report(changed)
 

@@ -43,11 +43,13 @@ class Noise:
         where: ``local`` adds noise to each update, ``central`` adds it to the sum on rank 0, and
             ``distributed`` adds a share on each rank, under secure aggregation.
         record: This rank's record of calls.
-        sampling: The secret rule for cohorts, if its draws amplify the guarantee.
+        sampling: The sampler that draws the cohorts in secret, if its draws amplify the guarantee.
         in_sum: Whether the exchange adds the noise to an integer sum, which leaves nothing to do here.
 
     Attributes:
         non_finite: The hosted parties whose update local noise has replaced. The exchange clears the list.
+        round: The current round. Its ``cohort`` was asked to train, its ``counted`` parties are in the mean,
+            and ``expected`` is the mean size of a cohort.
     """
 
     multiplier: float
@@ -82,18 +84,30 @@ class Noise:
         return self.multiplier * self.norm
 
     def event(self, round_: Round | None = None, participants: float | None = None) -> Event:
-        """Describe a round for the record. Sampling counts only if the cohort is the secret rule's draw.
+        """Return the privacy parameters of one round, from which the accountant computes epsilon.
+
+        Drawing the cohort at random lowers epsilon (amplification by sampling), but only if the draw is
+        secret. The event therefore describes the sampling only if :attr:`sampling` has drawn the cohort.
 
         Args:
-            round_: The round, or None for a forecast.
-            participants: See :class:`Event`.
+            round_: The round, or None to forecast a round whose cohort :attr:`sampling` will draw.
+            participants: The noise multiplier that holds against the other ranks, which know the cohort and
+                their own noise. None means that they see updates without noise.
         """
-        rule = self.sampling
-        if rule is None or (round_ is not None and round_.cohort != rule(round_.number)):
+        sampler = self.sampling
+
+        # No amplification: there is no secret sampler, or the round's cohort differs from the sampler's
+        # draw. Calling the sampler repeats its draw for that round.
+        if sampler is None or (round_ is not None and round_.cohort != sampler(round_.number)):
             return Event("party", self.multiplier, participants=participants)
-        if rule.rate is not None:
-            return Event("party", self.multiplier, rate=rule.rate, participants=participants)
-        drawn = rule.size, rule.parties
+
+        # Poisson sampling: each party takes part independently, with the probability `rate`.
+        if sampler.rate is not None:
+            return Event("party", self.multiplier, rate=sampler.rate, participants=participants)
+
+        # A cohort of fixed size, drawn without replacement. Its bound holds for neighbouring data sets in
+        # which one party is replaced, instead of added or removed as above.
+        drawn = sampler.size, sampler.parties  # (cohort size, population)
         return Event("party", self.multiplier, "replace_one", drawn=drawn, participants=participants)
 
     def mechanism(self, event: Event | None = None, min_step: float = 0.0) -> GaussianMechanism:
@@ -129,5 +143,6 @@ class Noise:
         if self.transport.rank == 0:
             noisy = mechanism.to_float((total / mechanism.step).round() + mechanism.noise(len(total)))
         declare(self.transport, OPENED_SUMS).broadcast(noisy)
+        # A broadcast counts as half the bytes of an allreduce.
         self.ledger.add("broadcast", dense_bytes(len(noisy), self.transport.size) // 2)
         return noisy

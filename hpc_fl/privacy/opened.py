@@ -8,6 +8,7 @@ lets the sum be opened. When a sum comes up again with other members::
     no rank has                      RepeatedSumError on every rank, unless the run can do without the sum
 
 Each site decides by its own record as well as by those of the others, so no other rank can waive the rule.
+To "open" a sum is to remove its masks or to decrypt it, so that the ranks learn the result.
 """
 
 from __future__ import annotations
@@ -110,6 +111,7 @@ class OpenedSums:
         self.round = 0
         self._gives_up = gives_up
         self._repeated: set[SumKey] = set()
+        # The transport and this site's log, or None if no rules apply.
         self._link: tuple[Transport, OpenedLog] | None = None
         gate = None if transport is None else gate_of(transport)
         if transport is not None and gate is not None and gate.secure and transport.size > 1:
@@ -151,21 +153,25 @@ class OpenedSums:
         key = (self.round if round_ is None else round_, purpose)
         local_members = [self.names[party] for party in parties]
         recorded = log.members(key)
+        # Each rank reports its contributing parties, and the members that it has recorded for this sum.
         reports = allgather_json(transport, [local_members, recorded])
         members = sorted(name for names, _ in reports for name in names)
         sites = sum(bool(names) for names, _ in reports)
 
+        # The sum may be opened unless some rank has recorded it with other members, or at all under `once`.
         records = [recorded, *(record for _, record in reports)]
         conflicting = (record for record in records if record is not None and (once or record != members))
         earlier = next(conflicting, None)
         if earlier is None:
             return Claim(members, sites, sites < self.min_sites, _log=log, _key=key)
 
+        # The sum must not be opened again. A rank that has kept the earlier result sends that instead.
         self._repeated.add(key)
         kept = log.result(key)
         fits = bool(kept) and all(name in kept and kept[name].shape == shape for name, shape in needs.items())
         # A sum that rank 0 has not recorded belongs to an earlier run in a site's folder.
-        fits = fits and recorded == earlier == reports[0][1]
+        recorded_by_rank_0 = reports[0][1]
+        fits = fits and recorded == earlier == recorded_by_rank_0
         holders = [rank for rank, has_result in enumerate(allgather_json(transport, fits)) if has_result]
         if not holders:
             if not optional:

@@ -80,13 +80,15 @@ class OpenedLog:
         for path in sorted(self._folder.glob("members-*.jsonl")):
             self._read_members(path)
         self._in_folder = set(self._members)
+        """The sums that this run folder records. The copy in the cache may add others to ``_members``."""
         self._elsewhere: dict[SumKey, Path] = {}
+        """For each sum in that copy, the folder from which it was opened."""
 
         # The folder is listed only once, so that a round's cost does not grow with the stored results.
         self._sizes: dict[Path, int] = {}
         self._oldest_first: list[tuple[int, Path]] = []
         self._total = 0
-        for path in self._folder.glob("[1-9]*.sum"):
+        for path in self._folder.glob("[1-9]*.sum"):  # not round 0, the set-up, whose results are kept
             with suppress(FileNotFoundError):  # Another rank that shares the folder may have pruned it.
                 self._count(int(path.name.partition("-")[0]), path, path.stat().st_size)
 
@@ -96,6 +98,7 @@ class OpenedLog:
             self._read_copy(self._copy)
 
     def _count(self, round_: int, path: Path, size: int) -> None:
+        """Register a result file, or its new size, for :meth:`prune`."""
         if path not in self._sizes:
             heappush(self._oldest_first, (round_, path))
         self._total += size - self._sizes.get(path, 0)
@@ -129,6 +132,7 @@ class OpenedLog:
         try:
             self._copy.parent.mkdir(parents=True, exist_ok=True)
             with self._copy.open("a") as file:
+                # The newline comes first, so that it also ends a line that a crash has cut short.
                 file.write(f"\n{json.dumps({**entry, 'folder': str(self._folder)})}")
         except OSError as error:
             logger.warning(_NO_COPY, error)

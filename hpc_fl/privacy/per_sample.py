@@ -106,9 +106,8 @@ class PerSampleGradients:
                     yield self._one_by_one(chunk)
                 else:
                     # The inputs of all samples are concatenated, and so are their targets.
-                    yield from self(
-                        *map(torch.cat, zip(*(sample.tensors() for sample in chunk), strict=True))
-                    )
+                    inputs_and_targets = zip(*(sample.tensors() for sample in chunk), strict=True)
+                    yield from self(*map(torch.cat, inputs_and_targets))
 
     def _stackable_shapes(self, sample: Batch) -> list[torch.Size] | None:
         """Return the shapes of a sample (x, y) for a model that only computes logits, and otherwise None."""
@@ -129,6 +128,7 @@ class PerSampleGradients:
             return None
 
     def _layer_by_layer(self, outputs: Tensor, calls: list[LayerCall], y: Tensor) -> Iterator[Chunk]:
+        """Yield the chunks from one backward pass, which gives the gradient at each layer's output."""
         losses = self._loss.per_sample(outputs, y)
         parameters = self._model.parameters
         output_grads: Sequence[Tensor] = ()
@@ -147,6 +147,7 @@ class PerSampleGradients:
             yield gather_gradients(calls, output_grads, rows, parameters), losses[rows]
 
     def _loss_of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
+        """Return the loss of one sample, which ``vmap`` passes without a batch dimension."""
         module = self._model.module
         placed = {attribute: parameters[name] for attribute, name in self._attributes.items()}
         outputs = functional_call(module, placed, (cast_input(module, x).unsqueeze(0),), tie_weights=False)
@@ -169,6 +170,7 @@ class PerSampleGradients:
         return torch.cat([grads[name].reshape(len(x), -1).float() for name in values], 1), losses.detach()
 
     def _loss_alone(self, sample: Batch) -> Tensor:
+        """Return the loss of a batch of one sample, or zero if the loss gives that sample no weight."""
         model = self._model
         targets = sample.targets
         if model.call.plain and targets is not None and sample.rows == 1:

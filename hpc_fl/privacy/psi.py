@@ -53,6 +53,7 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
         np.frombuffer(b"".join(_hashed(ids[place]) for place in order), np.uint8).reshape(-1, _POINT),
     )
 
+    # The label owner's points are cut into one part for each other rank.
     sizes = allgather_integers(transport, len(ids))[:, 0].tolist()
     others = [rank for rank in range(transport.size) if rank != judge]
     part_sizes = [len(part) for part in np.array_split(np.arange(sizes[judge]), len(others))]
@@ -63,6 +64,7 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
         is_shared[order] = _compare_points(transport, key, blinded_ids, others, part_sizes, other_sizes)
     else:
         ring = _Ring(transport, key, others)
+        # Two passes round the ring: first the other ranks' own points, then the label owner's parts.
         sent = transport.isend(ring.round(blinded_ids, other_sizes), judge)
         part = _received(transport, judge, part_sizes[ring.place])
         sent_back = transport.isend(ring.round(_blind(key, part), part_sizes), judge)
@@ -106,7 +108,11 @@ def _compare_points(
     parts: Sequence[int],
     sizes: Sequence[int],
 ) -> NDArray[np.bool_]:
-    """As the label owner, return which of its points all ranks have, and tell the others about theirs."""
+    """As the label owner, return which of its points all ranks have, and tell the others about theirs.
+
+    ``own`` are its points, blinded by ``key``. For each rank in ``others``, ``parts`` has the number of these
+    points that go to that rank, and ``sizes`` has the number of that rank's ids.
+    """
     ends = np.cumsum(parts)[:-1].tolist()
     sent = [transport.isend(part, rank) for part, rank in zip(np.split(own, ends), others, strict=True)]
 
@@ -148,4 +154,5 @@ def _received(transport: Transport, source: int, count: int) -> Points:
 
 
 def _comparable(points: Points) -> NDArray[Any]:
+    """View the points (n, 32) as n byte strings, which NumPy's set operations compare as wholes."""
     return np.ascontiguousarray(points).view(f"S{_POINT}").reshape(-1)

@@ -32,6 +32,7 @@ class SecretCohort(Cohort):
         draws = Uniform(hmac.digest(self.key, str(round_).encode(), "sha256"))(self.parties)
         if self.rate is not None:
             return tuple(np.flatnonzero(draws <= self.rate).tolist())
+        # The parties with the `size` smallest draws are a uniform sample without replacement.
         return tuple(np.sort(draws.argpartition(self.size - 1)[: self.size]).tolist())
 
     def expected(self) -> int:

@@ -9,6 +9,9 @@ pass through a ring (:mod:`hpc_fl.collectives.dense.ring`)::
 
 Each rank therefore generates the remaining masks for one chunk, and not for the whole buffer. The scale of
 the integers comes from a masked maximum (:mod:`masked_allreduce`), so no message shows a rank's magnitudes.
+
+The ring's schedule (a plan) numbers each rank's messages as items, of which each sends one segment of a chunk
+in one step. The first half, ``plan.added`` items, is the reduce-scatter, and the second half the allgather.
 """
 
 from __future__ import annotations
@@ -128,9 +131,9 @@ class SecureSum(Algorithm):
 
         fixed_point = FixedPoint(self._bits, transport.size)
         contributes = transport.rank in self.present
-        if bound:
+        if bound:  # A public bound fixes the scale without any communication.
             exponents = uniform_exponents(bound, len(array))
-            deviation *= fixed_point.unit(bound)
+            deviation *= fixed_point.unit(bound)  # now in grid steps
         else:
             exponents = exponents_of(array) if contributes else uniform_exponents(0.0, len(array))
             exponents = largest_exponents(exponents, self._scales.maximum)
@@ -155,7 +158,7 @@ class SecureSum(Algorithm):
         self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
-        in_place = integers.each == 1
+        in_place = integers.each == 1  # With one value per word, the words overwrite the floats.
         word_count = integers.words(len(array))
         # The packed words are reused, because new memory costs page faults. A call that fails does not hand
         # them back, because its messages may still be in flight.
@@ -170,6 +173,7 @@ class SecureSum(Algorithm):
             error = self.rounding_error
             integers.encode(array, exponents, part.start, self._random, part_words)
             if error is not None and not in_place:
+                # The rounding error is the values minus what their words decode to.
                 integers.decode(part_words, exponents, part.start, 1, error)
                 for _, values in integers.fields(len(array), part.start, len(part_words)):
                     np.subtract(array[values], error[values], out=error[values])
@@ -222,9 +226,12 @@ class SecureSum(Algorithm):
 
     def _open(self, publics: Mapping[int, PublicKeys], member: Member | None) -> Masks:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
+        # A rank's message is one share for each member, or zeros if the rank does not contribute.
         shares = {} if member is None else member.open(self.present)
         message = b"".join(shares.get(place, 0).to_bytes(SHARE) for place in self._members)
         messages = self._allgather_bytes(message)
+
+        # opened[holder][place] is the share that the rank `holder` has of a secret of the member `place`.
         opened = {
             holder: {
                 place: int.from_bytes(messages[holder][i * SHARE : (i + 1) * SHARE])
@@ -257,6 +264,7 @@ class _WindowedPlan(RingPlan):
 
     def __init__(self, n: int, ranks: int, rank: int, segments: int, window: int) -> None:
         self._window = min(window, segments)
+        # The number of segments is rounded up to whole windows.
         super().__init__(n, ranks, rank, -(-segments // self._window) * self._window)
 
     def hop(self, item: int) -> int:
@@ -267,9 +275,11 @@ class _WindowedPlan(RingPlan):
         return super().sent(self._in_step_order(item))
 
     def received(self, item: int) -> slice:
+        # A rank receives the segment that it sends one step later.
         return super().sent(self._in_step_order(item) + self.segments)
 
     def _in_step_order(self, item: int) -> int:
+        """Renumber an item from (half, window, step, segment) to RingPlan's (half, step, segment)."""
         half, place = divmod(item, self.added)
         segment = place // (self._window * (self.ranks - 1)) * self._window + place % self._window
         return half * self.added + self.hop(item) * self.segments + segment
@@ -300,19 +310,23 @@ class _MaskedRing(Ring):
         self._run_items(words, plan, range(plan.added, plan.items))
 
     def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
+        """Return an item's send buffer. In the first step of a half, fill or unmask the part first."""
         part = plan.sent(item)
         if self._hop(item) == 0:
             self._before(part)
         return array[part]
 
     def _on_received(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
+        # In the reduce-scatter, this rank's masked words must exist before the partial sum is added to them.
         if item < plan.added:
             self._before(plan.received(item))
         super()._on_received(array, plan, item)
+        # A part from the allgather's last step is not forwarded, so it is complete now.
         if item >= plan.added and self._hop(item) == plan.ranks - 2:
             self._finish(plan.received(item))
 
     def _on_sent(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
+        # Any other part is finished only once it has been sent, because `finish` may overwrite the words.
         if item >= plan.added:
             self._finish(plan.sent(item))
 

@@ -23,7 +23,7 @@ def split(secret: bytes, threshold: int, count: int) -> list[int]:
     shares = []
     for place in range(1, count + 1):
         value = 0
-        for coefficient in reversed(polynomial):
+        for coefficient in reversed(polynomial):  # Horner's rule
             value = (value * place + coefficient) % PRIME
         shares.append(value)
     return shares
@@ -42,6 +42,7 @@ def join(shares: Mapping[int, int], weights: Sequence[int]) -> bytes:
 
 def lagrange_coefficients(places: Sequence[int]) -> list[int]:
     """Return the Lagrange coefficients that interpolate the secret from the shares with these indices."""
+    # Share i lies at x_i = i + 1. Its coefficient is the product of x_j / (x_j - x_i) over the other shares.
     coefficients = []
     for place in places:
         numerator = 1

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 StatisticsSum: TypeAlias = Callable[[NDArray[Any]], NDArray[Any]]
 """Returns the sum of an array over the ranks (collective)."""
 
+# A level is a magnitude in one byte: level L bounds a number by 2^(8 L - 1000).
 _BITS_PER_LEVEL: Final = 8
 _LOWEST_EXPONENT: Final = -1000
 _NOT_FINITE: Final = 255
@@ -89,5 +90,5 @@ def _masked_sum(masked: MaskedAllreduce, ranks: int, values: NDArray[Any]) -> ND
 def _levels_of(numbers: NDArray[np.float64]) -> NDArray[np.uint8]:
     """Return, for each number, the lowest level whose power of two exceeds its magnitude."""
     exponents = np.where(numbers == 0, _LOWEST_EXPONENT, np.frexp(numbers)[1]).clip(min=_LOWEST_EXPONENT)
-    levels = -((_LOWEST_EXPONENT - exponents) // _BITS_PER_LEVEL)
+    levels = -((_LOWEST_EXPONENT - exponents) // _BITS_PER_LEVEL)  # (exponents - lowest) / 8, rounded up
     return np.where(np.isfinite(numbers), levels, _NOT_FINITE).astype(np.uint8)

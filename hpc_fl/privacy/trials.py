@@ -44,6 +44,8 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
         The findings, which are filled in when the block ends.
     """
     findings = TrialFindings()
+
+    # Make the first call on made-up samples. `public` has the digest of each tensor that this call changes.
     initial = ModuleState(module)
     _rehearse(module, batch)
     public = initial.changed()
@@ -54,6 +56,7 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
 
     yield findings
 
+    # `private` has the digest of each tensor that the block's passes on private rows have changed.
     private = prepared.changed()
     findings.first_call = (public.keys() - private.keys()) | (assigned - prepared.assigned_attributes())
     prepared.restore()
@@ -61,6 +64,7 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
     # What training writes to a trainable parameter is clipped with the update, or is checked by DP-SGD.
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     constants = {name: private[name] for name in private.keys() - trained}
+    # Any other tensor leaks if its value depends on the input, or if the restore could not undo the change.
     findings.leaking = {name for name, digest in constants.items() if digest != public.get(name)}
     findings.leaking |= prepared.changed().keys()
     if constants and not findings.leaking:  # Every call writes the same values, as with a fixed mask.
