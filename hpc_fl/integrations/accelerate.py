@@ -96,6 +96,7 @@ class AcceleratorCompression(TrainingCompression):
             "log": self._log,
             "register_for_checkpointing": _register,
         }
+        # Each extension replaces a method, and gets the original as its first argument.
         for name, extension in extensions.items():
             setattr(accelerator, name, partial(extension, getattr(accelerator, name)))
         accelerator.register_save_state_pre_hook(self._save)
@@ -103,6 +104,7 @@ class AcceleratorCompression(TrainingCompression):
         observe_steps(self)
 
     def _prepare(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a prepare method of the accelerator, and compress the trainable models that it returns."""
         if self._is_preparing:  # prepare() calls the other two, before the parameters are final.
             return prepare(*args, **kwargs)
         self._is_preparing = True
@@ -147,7 +149,7 @@ class AcceleratorCompression(TrainingCompression):
                 for optimizer, params in params_by_optimizer.items()
                 if not params.isdisjoint(prepared.parameters)
             ]
-            if (wrapper := prepared.wrapper()) is None:
+            if (wrapper := prepared.wrapper()) is None:  # The script has dropped this wrapper.
                 self._close(prepared)
                 self._prepared.remove(prepared)
             elif prepared.for_training and (optimizers or not self._options.needs_optimizer):
@@ -163,7 +165,7 @@ class AcceleratorCompression(TrainingCompression):
             prepared.compressed.close()
 
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
-        """Forget the models as the accelerator does. A wrapper that the script keeps goes on compressing."""
+        """Forget the models as the accelerator does. A wrapper that the script keeps still compresses."""
         self._use([])
         self._prepared = []
         self.parameters = set()

@@ -66,6 +66,7 @@ def load_folder(folder: Path, models: Sequence[CompressedModel]) -> list[int]:
 
 
 def _stem(number: int) -> str:
+    """Return the start of a model's file names: compression, compression1, compression2 and so on."""
     return f"{_KEY}{number or ''}"
 
 
@@ -74,12 +75,14 @@ def _sharded(folder: Path, number: int) -> Path:
 
 
 def _rank_files(folder: Path, number: int) -> dict[int, Path]:
+    """Return the files of the model ``number``, by the rank that has written each."""
     files = {file.stem.rpartition("_")[2]: file for file in folder.glob(f"{_stem(number)}_*.pt")}
     return {int(rank): file for rank, file in files.items() if rank.isdecimal()}
 
 
 def _files_to_load(files: dict[int, Path]) -> list[Path]:
     """Return the files whose residuals go to this rank, or else the first file, for the shared state."""
+    # If the job has fewer ranks than the saved one, the files are dealt out in turn.
     assigned = [
         file for rank, file in sorted(files.items()) if rank % dist.get_world_size() == dist.get_rank()
     ]

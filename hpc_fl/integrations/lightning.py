@@ -128,6 +128,7 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             self._update(trainer)
 
     def _update(self, trainer: Any) -> None:
+        """Compress the trainer's current wrapper, and load a checkpoint's entry if one is waiting."""
         self._is_due = False
         self._follow(trainer.strategy.model, trainer.optimizers, trainer.world_size)
         if self._loaded is not None:
@@ -135,6 +136,7 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             self._loaded = None
             counts = saved.pop(_COUNTS, (0, 0))
             for model in self._models:
+                # Only the state of a sharded model has the entry "mesh".
                 fits = bool(saved) and ("mesh" in saved) == model.state.sharded
                 if fits:
                     model.restart(saved)

@@ -41,6 +41,7 @@ def show_mpirun_ranks_to_lightning() -> None:
     """
     launch = launched()
     local_variables = next((names for names in _LOCAL_RANK_AND_SIZE if names[0] in os.environ), None)
+    # Only a job of several ranks under mpirun needs the correction.
     if not (launch and not launch.needs_torch and launch.size > 1 and local_variables):
         return
 
@@ -71,6 +72,7 @@ class Federated(_DDP):  # type: ignore[misc]
     cluster_environment: Any
 
     def __init__(self, method: type[FedAvg | DiLoCo] = FedAvg, **options: Any) -> None:
+        # The options that PartyTraining or the method accept go there, and the rest to DDPStrategy.
         party_option_names = {*signature(PartyTraining).parameters, *signature(method).parameters}
         party_options = {name: options.pop(name) for name in party_option_names & {*options}}
         self.training = PartyTraining(method, **party_options)
@@ -89,7 +91,7 @@ class Federated(_DDP):  # type: ignore[misc]
 
     def set_world_ranks(self) -> None:
         """Take the tasks of srun for the ranks also under salloc, where Lightning would start its own."""
-        is_task = self.num_nodes * self.num_processes == self._tasks > 1
+        is_task = self.num_nodes * self.num_processes == self._tasks > 1  # srun has started all ranks
         if is_task and not self.cluster_environment.creates_processes_externally:
             self.cluster_environment = _SLURM(auto_requeue=False)
         super().set_world_ranks()
@@ -134,29 +136,38 @@ class Federated(_DDP):  # type: ignore[misc]
         """Divide a set inside the party, unless all parties have that set.
 
         Rows are repeated only for a module's own collectives, to keep the ranks as even as Lightning's own
-        division makes them.
+        division makes them. This changes ``sampler`` in place, and every rank must call it.
+
+        Args:
+            loader: The validation or test loader.
+            sampler: Its DistributedSampler, which Lightning has set to divide the set among all ranks.
+            batches: The trainer's limit on the number of batches, if any.
         """
         inside = self._ddp_kwargs["process_group"]
         rows = len(sampler.dataset)
         original_division = dict(vars(sampler))
-        differ = self.training.differ
+        differ = self.training.differ  # A collective that returns whether a value differs between ranks.
         ranks = inside.size()
 
         def evenness() -> Evenness:
+            """Return whether the sampler now gives all ranks equally many rows, batches, or neither."""
             steps = min(len(loader), batches or len(loader))
             if differ(steps):
                 return Evenness.NOTHING
             scored = min(len(sampler), steps * (loader.batch_size or len(sampler)))
             return Evenness.BATCHES if differ(scored) else Evenness.ROWS
 
+        # The candidates for the sampler's total. A total above `rows` repeats rows, and one below drops some.
         per_rank = rows // ranks if sampler.drop_last else ceil(rows / ranks)
         exact_total = min(max(rows, ranks), per_rank * ranks)  # Lightning needs a row on each rank.
         all_per_rank = of_all_ranks(per_rank)
         common_per_rank = min(all_per_rank) if sampler.drop_last else max(all_per_rank)
+
+        # The evenness that the script's own collectives need, and whether they name a process group.
         needed, has_group = max(of_all_ranks(needs_of(self.lightning_module.trainer)))
         # A collective inside a party needs even ranks there, however much the parties differ.
         totals = [] if needed and has_group else [exact_total]
-        needed = min(needed, evenness())
+        needed = min(needed, evenness())  # The sampler still has Lightning's own division here.
 
         # Take the first total that is even enough: the exact one, even in the party, or even on all ranks.
         for total in (*totals, per_rank * ranks, common_per_rank * ranks):
@@ -167,6 +178,8 @@ class Federated(_DDP):  # type: ignore[misc]
             if evenness() >= needed:
                 break
 
+        # If all parties turn out to have the same set, return to dividing it among all ranks.
+        # With chain, the loader starts only once it is read, inside party_digest's fixed seed.
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
             vars(sampler).update(original_division)
         elif sampler.total_size > rows:
@@ -197,6 +210,7 @@ class Federated(_DDP):  # type: ignore[misc]
         """Gather a tensor from all ranks, unless an evaluation would hang or abort in the attempt."""
         trainer = self.lightning_module and self.lightning_module.trainer
         evaluates = trainer and (trainer.evaluating or trainer.sanity_checking)
+        # The gather would hang if some rank lacks this step, and abort if the tensors' sizes differ.
         if evaluates and (self._is_in_uneven_step(group) or len({*of_all_ranks(tensor.numel(), group)}) > 1):
             raise ConfigError(
                 "all_gather: the ranks evaluate different numbers of rows. Use "
@@ -214,6 +228,7 @@ class Federated(_DDP):  # type: ignore[misc]
 
         Averaging is linear and does not affect the training, so earlier calls do not change the final mean.
         """
+        # There is nothing to merge outside a training, or if one party has all ranks.
         if self.training.outer is None or self._ddp_kwargs["process_group"].size() == self.world_size:
             return
         for callback in self.lightning_module.trainer.callbacks:
@@ -286,6 +301,7 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
             ends_epoch = trainer.is_last_batch or index + 1 == trainer.num_training_batches
             trainer.strategy.training.after_step(ends_epoch=ends_epoch)
             ends_last_epoch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
+            # Lightning's max_steps is -1 if there is no limit.
             trainer.strategy.has_ended = ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:

@@ -66,7 +66,7 @@ class CompressedModel:
         Raises:
             ModelError: If the framework has not wrapped the model in DDP or FSDP2.
         """
-        wrapper = getattr(model, "_orig_mod", model)
+        wrapper = getattr(model, "_orig_mod", model)  # the module inside torch.compile's wrapper
         known: CompressedModel | None = vars(wrapper).get(_ATTRIBUTE)
         if known is not None and known._options is options:
             known._follow(optimizers)
@@ -85,9 +85,11 @@ class CompressedModel:
         return vars(getattr(model, "_orig_mod", model)).get(_ATTRIBUTE) is self
 
     def _to_correct(self) -> list[Optimizer] | None:
+        """Return the optimisers for ``ddp.compress``, which gets them only together with a ratio."""
         return self._optimizers if self._optimizers and self._options.ratio is not None else None
 
     def _follow(self, optimizers: Sequence[Optimizer]) -> None:
+        """Switch to these optimisers if they are not the current ones."""
         if list(optimizers) != self._optimizers:
             self._optimizers = list(optimizers)
             self._stepped_at = {

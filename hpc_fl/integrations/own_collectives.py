@@ -2,6 +2,9 @@
 
 A missed collective hangs the job, whereas a false match only repeats rows, with a warning. So code that
 cannot be followed counts as a gather.
+
+The search collects every name in the code that the script's objects can reach, joins the names with spaces,
+and matches the regular expressions below against that text.
 """
 
 import gc
@@ -26,6 +29,7 @@ class Evenness(IntEnum):
 
 
 _UNREAD: Final = "<unread>"
+"""The name that stands for code that could not be searched."""
 _NEEDS: Final = {
     Evenness.ROWS: rf"all_gather(?!_object)|all_reduce|all_to_all|distributed\S*(gather|scatter)\b|{_UNREAD}",
     # A metric of torchmetrics communicates in compute(). A qualified name is only held, not called.
@@ -53,6 +57,7 @@ def needs_of(trainer: Any) -> tuple[Evenness, bool]:
         names = " ".join(set(_reachable_names(trainer)))
     except Exception:
         names = _UNREAD
+    # _NEEDS lists the strictest level first.
     needed = next((level for level, calls in _NEEDS.items() if re.search(calls, names)), Evenness.NOTHING)
     if re.search(_AMBIGUOUS, names) and re.search(_COMMUNICATES, names):
         needed = max(needed, Evenness.BATCHES)
@@ -75,6 +80,8 @@ def _reachable_names(trainer: Any) -> Iterator[str]:
 
         kind = type(obj)  # isinstance would run the code of a proxy.
         if kind is FunctionType:
+            # A library's function gives only its qualified name. The script's own code is searched, and so
+            # are the objects that its names refer to.
             pending += obj.__closure__, obj.__defaults__, obj.__kwdefaults__
             if _is_library(obj.__globals__.get("__name__")):
                 yield f"{obj.__module__}.{obj.__name__}"
@@ -89,12 +96,14 @@ def _reachable_names(trainer: Any) -> Iterator[str]:
             yield obj.__name__
             pending += () if _is_library(obj.__name__) else vars(obj).values()
         elif not issubclass(kind, Dataset):
+            # Any other object leads to its class, and to its contents unless it is a library's plain data.
             pending.append(kind)
             if callable(obj) or issubclass(kind, _HOLDERS) or not _is_library(kind.__module__):
                 pending += (held for held in gc.get_referents(obj) if type(held) not in (str, int, float))
+            # A metric of torchmetrics with this option communicates in every step.
             if hasattr(kind, "sync_context") and getattr(obj, "dist_sync_on_step", False):
                 yield "dist_sync_on_step"
-    if pending:
+    if pending:  # The search has hit its limit.
         yield _UNREAD
 
 

@@ -1,4 +1,9 @@
-"""FedAvg or DiLoCo inside a framework's training loop: the part that Trainer and Lightning share."""
+"""FedAvg or DiLoCo inside a framework's training loop: the part that Trainer and Lightning share.
+
+A party is a group of ranks that trains with DDP, and its first rank is its leader. In a checkpoint, each rank
+has a file with its buffers and its outer state. A leader's file adds the party's trained parameters
+("trained") and the states of its optimisers, schedulers and scalers ("own").
+"""
 
 import re
 import warnings
@@ -91,6 +96,7 @@ class PartyTraining:
         self._model = model
         self._own = own
         self._steps = 0
+        # The names of the parameters that may differ between the parties. Freezing one does not remove it.
         self._trained = {name for name, param in model.named_parameters() if param.requires_grad}
 
         options = dict(self._options)
@@ -183,6 +189,7 @@ class PartyTraining:
         local_flags = [_saved_as_leader(folder, rank, step)]
         while rank == world - 1 and local_flags[-1] is not None:
             local_flags.append(_saved_as_leader(folder, rank + len(local_flags), step))
+        # For each saved rank: True for a leader, False for another rank, and None for a missing file.
         was_leader = [flag for rank_flags in of_all_ranks(local_flags) for flag in rank_flags]
 
         ranks = len(was_leader) - was_leader.count(None)
@@ -195,6 +202,7 @@ class PartyTraining:
             f"{folder} holds the states of {describe_layout([ranks // leaders] * leaders)}, but this run has "
             f"{describe_layout([size] * parties)}."
         )
+        # DiLoCo can continue in another layout if every rank has a file, and every leader a leader's file.
         has_states = ranks >= world and all(was_leader[leader] for leader in self._mesh.mesh[:, 0].tolist())
         if self.method is not DiLoCo or not has_states:
             raise CheckpointError(
@@ -218,6 +226,7 @@ class PartyTraining:
 
         fault = ""
         try:
+            # This rank's file and its leader's. For a leader they are one file, which is read once.
             files = (folder / f"rank_{rank}.pt" for rank in dict.fromkeys((dist.get_rank(), self._leader())))
             loaded = [torch.load(file, "cpu", weights_only=True) for file in files]
             rank_state = loaded[0]
@@ -226,6 +235,7 @@ class PartyTraining:
                 fault = "it is of another step or of other parties"
         except Exception as error:  # torch.load raises whatever its unpickler meets.
             fault = f"{type(error).__name__}: {error}"
+        # All ranks raise if any has a fault. The collective comes first, so that no rank skips it.
         if self.differ(not fault) or fault:
             raise CheckpointError(
                 f"{folder} cannot be loaded ({fault or 'see another rank'}). Resume with the same ranks and "

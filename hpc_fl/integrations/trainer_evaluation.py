@@ -1,4 +1,8 @@
-"""Trainer's evaluation over the rows of all parties, whose validation sets may differ."""
+"""Trainer's evaluation over the rows of all parties, whose validation sets may differ.
+
+A party is a group of ranks, and ``inside`` is this party's process group. ``differ(value)`` is a collective
+that returns whether the value differs between any two ranks.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
@@ -67,6 +71,8 @@ class PartyEvaluation:
         if all(suffixes == list(local_sets) for suffixes in suffixes_by_rank):
             return evaluate(*args, **kwargs)
 
+        # The parties have different sets. All ranks evaluate every name, because evaluation is collective. A
+        # rank that lacks a set passes another in its place, of which _loop scores no row.
         metrics = {}
         prefix = options.pop("metric_key_prefix", "eval")
         for suffix in dict.fromkeys(chain(*suffixes_by_rank)):
@@ -78,6 +84,7 @@ class PartyEvaluation:
     def _loop(
         self, loop: Callable[..., Any], dataloader: Any, description: str, *args: Any, **kwargs: Any
     ) -> Any:
+        """Run Trainer's evaluation ``loop`` on this rank's share of the rows, in step with the others."""
         trainer = self._trainer
         prefix = kwargs.get("metric_key_prefix", "")
         as_objects = trainer.args.eval_use_gather_object
@@ -85,11 +92,14 @@ class PartyEvaluation:
         if as_objects and not is_own:
             return loop(dataloader, description, *args, **kwargs)
 
+        # `group` divides the rows, and `receivers` gather the results. None means all ranks. Predictions on a
+        # party's own set stay in that party.
         group = self._inside if is_own else None
         receivers = group if description == "Prediction" else None
         batches = [] if self._lacks_set else self._batches(dataloader, group)
         steps = _Lockstep(trainer, dataloader, batches, receivers)
 
+        # A party with an empty set gets no predictions, on which compute_metrics could run.
         undivided = getattr(dataloader, UNDIVIDED, None)
         gets_no_rows = (
             receivers is not None and _TRANSFORMERS.trainer_utils.has_length(undivided) and not undivided
@@ -117,6 +127,7 @@ class PartyEvaluation:
         source = getattr(dataset, "_fingerprint", dataset)
         last_source, digest = self._digests.get(name, ("", b""))
         is_known = source is last_source or (isinstance(source, str) and source == str(last_source))
+        # Hashing is collective, so all ranks hash if any of them has a new set.
         if self._differ(is_known) or not is_known:
             digest = party_digest(self._batches(loader, self._inside), self._inside)
             self._digests[name] = source, digest
@@ -143,6 +154,7 @@ class PartyEvaluation:
 
 
 def _prepare(prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+    """Let Accelerate prepare a loader, and attach the original to the result."""
     prepared = prepare(data_loader, *args, **kwargs)
     if prepared is not data_loader:
         setattr(prepared, UNDIVIDED, data_loader)
@@ -194,6 +206,7 @@ class _Lockstep:
 
     def _or_training_batch(self, spare: Any) -> Any:
         """Return ``spare``, or else own training rows with the other ranks' columns (collective)."""
+        # The keys of the first batch that any rank has. A rank without a mapping sends False.
         local_columns = isinstance(spare, Mapping) and list(spare)
         columns = next(filter(None, of_all_ranks(local_columns)), None)
         rows = self._trainer.train_dataset
@@ -221,6 +234,7 @@ class _Lockstep:
         self._accelerator.gradient_state._add_dataloader(self)
         try:
             while not self.end_of_dataloader:
+                # Look one batch ahead, because Accelerate must know during a step whether it is the last.
                 next_batch = next(batches, None)
                 self.end_of_dataloader = not self._anywhere(next_batch is not None)
                 self._rows = 0 if batch is None else _TRANSFORMERS.trainer_pt_utils.find_batch_size(batch)
@@ -242,7 +256,9 @@ class _Lockstep:
         return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
 
     def _gather_rows(self, values: Tensor, repeats: int | None) -> Tensor:
+        """Concatenate the receivers' tensors along dimension 0, where their lengths may differ."""
         values = values if values.ndim else values[None]
+        # Drop the results of a spare batch, and the surplus copies of a repeated loss.
         if self._rows == 0 or values.shape == (repeats,):
             values = values[: self._rows]
 

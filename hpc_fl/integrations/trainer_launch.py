@@ -38,6 +38,7 @@ def connect_before_arguments(arguments_class: Any) -> None:
     @wraps(set_up)
     def connect_and_set_up(args: Any) -> None:
         may_connect = dist.is_initialized() or args.ddp_backend in ("gloo", "nccl") or args.use_cpu
+        # With LOCAL_RANK, as under torchrun, Accelerate finds the ranks by itself.
         if may_connect and "LOCAL_RANK" not in os.environ and (launch := sized_launch()) and launch.size > 1:
             needs_address = args.ddp_backend in ("gloo", "nccl") or (args.use_cpu and launch.by != SRUN)
             if dist.is_initialized() or (needs_address and "MASTER_ADDR" not in os.environ):

@@ -29,6 +29,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         self._inside = inside = training.connect(trainer.args.device)
         self._averages_tokens = False
         accelerator = trainer.accelerator
+
+        # Accelerate takes DDP's arguments from this handler. The subclass adds the party's process group.
         if (handler := accelerator.ddp_handler) is not None:
 
             class InsideParty(type(handler)):  # type: ignore[misc]
@@ -37,6 +39,7 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
 
             accelerator.ddp_handler = InsideParty(**vars(handler))
 
+        # Each extension replaces a method of the trainer, and gets the original as its first argument.
         if training.has_own_data and trainer.args.world_size > 1:
             trainer.get_train_dataloader = partial(self._party_loader, trainer.get_train_dataloader)
         if trainer.args.world_size > 1:
@@ -51,6 +54,7 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
     def _party_loader(self, get_loader: Callable[[], Any]) -> Any:
         """Return the training loader, which divides the party's data among the party's ranks alone."""
         loader = get_loader()
+        # Accelerate's batch sampler normally divides the batches among all ranks, and can be redirected.
         shard: Any = getattr(loader, "batch_sampler", None)
         if getattr(shard, "num_processes", None) != self._trainer.args.world_size:
             if self._inside.size() == 1:
@@ -138,6 +142,7 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         batches = len(train_dataloader) if _TRANSFORMERS.trainer_utils.has_length(train_dataloader) else None
         by_epoch = "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy)
         follows_epochs = by_epoch or (training.has_own_data and training.every is None)
+        # The epochs must be equally long only if a round, a log, an evaluation or a checkpoint ends them.
         if training.differ(state.max_steps, follows_epochs and batches):
             raise ConfigError(
                 "The parties' epochs differ in length, but Trainer needs all ranks at the same step. Set "

@@ -41,13 +41,13 @@ class TrainingCompression:
     ) -> None:
         if codec is None:
             ratio = DEFAULT_RATIO if ratio is None else ratio
-            Method.within(ratio)
+            Method.within(ratio)  # raises CodecError for a ratio that is out of range
         elif ratio is not None:
             raise CodecError(f"ratio={ratio!r} chooses the codec, but a codec is given too. Pass only one.")
         self._options = Options(codec, ratio, loss_scale, levels, scheme, replicas, delay_compensation)
         self._models: list[CompressedModel] = []
         self._offsets = (0, 0)
-        """What the byte counts have beyond those of the models' current states."""
+        """What :attr:`bytes_sent` and :attr:`dense_bytes` add to the counts of the models' current states."""
         self._has_warned = False
 
     @property
@@ -78,6 +78,7 @@ class TrainingCompression:
         return [self.bytes_sent, self.dense_bytes]
 
     def _count_from(self, counts: Sequence[int] = (0, 0)) -> None:
+        """Make :attr:`bytes_sent` and :attr:`dense_bytes` continue from ``counts``."""
         self._offsets = (0, 0)  # The properties below include the offsets.
         self._offsets = (counts[0] - self.bytes_sent, counts[1] - self.dense_bytes)
 
@@ -120,6 +121,7 @@ class TrainingCompression:
 
 def require_exchange(optimizer: Optimizer, models: Iterable[CompressedModel]) -> None:
     """Raise ModelError if ``optimizer`` has gradients, and none of ``models`` has exchanged any for them."""
+    # Unlike any(), sum() lets every model record the step.
     if sum(model.note_step(optimizer) for model in models):
         return
     # torch.distributed.checkpoint creates an optimiser's state by a step on zeros.
