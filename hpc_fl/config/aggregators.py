@@ -26,7 +26,7 @@ class Robust(Named):
 
     def buckets(self, updates: int) -> int:
         """Return the number of rows that the rule sees in a round of ``updates`` updates."""
-        return -(-updates // self.bucket)
+        return -(-updates // self.bucket)  # rounded up
 
     def is_mean(self, parties: int) -> bool:
         """Return whether the rule is no better than the mean in a round of ``parties`` updates."""

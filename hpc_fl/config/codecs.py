@@ -48,6 +48,7 @@ class CodecSection(Named):
     @model_validator(mode="before")
     @classmethod
     def _default_ratio(cls, given: Any) -> Any:
+        """Fill in a sparsifier's default ratio before validation. Keys that the user has given win."""
         if "ratio" not in cls.model_fields or not isinstance(given, dict):
             return given
         return SECTION.options(cls.model_fields["name"].default, given) | given
@@ -85,6 +86,7 @@ class CodecSection(Named):
     @property
     def spec(self) -> Spec:
         """The codec's specification with these options, which needs neither NumPy nor torch."""
+        # No model exists yet, so a single tensor of one element stands in for it.
         return self.make(_KINDS, segments=(1,))
 
     def make(self, kinds: Mapping[str, type[S]], segments: specs.Segments, **run: Any) -> S:
@@ -104,7 +106,7 @@ class CodecSection(Named):
                 return option.make(kinds, segments, **run)
             if isinstance(option, WarmUp):
                 return limits.WarmUp(**option.model_dump())
-            if key == "segments":
+            if key == "segments":  # The key is a flag, but the codec takes the tensors' lengths.
                 return segments if option else None
             return option
 
@@ -149,6 +151,7 @@ def _one_of_codecs(default: str, *sections: type[Named]) -> Any:
 
 def _section_class(kind: type[Spec]) -> type[CodecSection]:
     """Build the section class whose keys are a codec's options, with their limits and defaults."""
+    # Each key is defined by pydantic's pair (type, default).
     keys: dict[str, Any] = {
         option.name: _KEY_OVERRIDES.get(option.name) or _key_definition(option) for option in fields(kind)
     }
@@ -163,7 +166,7 @@ def _section_class(kind: type[Spec]) -> type[CodecSection]:
 
 def _key_definition(option: Field[Any]) -> tuple[Any, Any]:
     """Return the pydantic (type, default) pair for a codec's option."""
-    if isinstance(option.default, Spec):
+    if isinstance(option.default, Spec):  # The option is itself a codec, as a chain's parts are.
         default_name = option.default.name
         choices = [SECTIONS[kind.name] for kind in get_args(option.type)]
         if specs.QsgdSpec in get_args(option.type):

@@ -81,6 +81,7 @@ class Synthetic(DataSection):
     @model_validator(mode="before")
     @classmethod
     def _default_classes(cls, given: Any) -> Any:
+        """Make 10 the default number of classes, except for a regression, which has none."""
         is_regression = isinstance(given, dict) and given.get("task") == "regression"
         if isinstance(given, dict) and not is_regression:
             return {"classes": 10, **given}

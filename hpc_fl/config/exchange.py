@@ -277,6 +277,7 @@ class ExchangeSection(Section):
             return "gossip"
         if self.collective != "auto":
             return self.collective
+        # These settings need each party's own update, which only an allgather delivers.
         per_party = self.error_feedback.momentum or self.aggregator.name != "mean" or self.own_elements
         return "allgather" if per_party else self.codec.spec.carried_by[0]
 

@@ -22,6 +22,7 @@ _ONE_TYPO: Final = 0.85
 class _Key(NamedTuple):
     path: str
     words: list[str]
+    """The key's own name, and the terms in its documentation."""
     values: dict[str, str]
     """The components that the key selects, by their names and terms."""
     needs: str
@@ -29,13 +30,17 @@ class _Key(NamedTuple):
 
 
 def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterator[_Key]:
+    """Yield every key of a section and of its subsections, for all components that they can select."""
     docs = "\n".join(base.__doc__ or "" for base in section.__mro__)
     for name, field in section.model_fields.items():
+        # The key's terms are in its line under "Attributes:".
         line = re.search(rf"^ *{name}: .*", docs, re.MULTILINE)
         terms = _TERM.findall(line[0] if line else "")
         default = getattr(field.default, "name", "null")
         path = prefix + name
         members = {name_of(member): member for member in sections_in(field.annotation)}
+
+        # The key's own terms lead to its default value, and a component's terms to that component.
         words_for_default = [*terms, "None"] if field.default is None else terms
         values = dict.fromkeys(words_for_default, default)
         for value, member in members.items():
@@ -43,7 +48,8 @@ def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterat
             member_needs = needs if len(members) == 1 or value == default else f"{path}={value}"
             yield from _keys(member, f"{path}.", member_needs)
         yield _Key(path, [name, *terms], values, needs)
-    if section is Optimizer:
+
+    if section is Optimizer:  # Its other keys are no fields, but the arguments of torch's class.
         yield from (_Key(prefix + name, [name], {}, needs) for name in optimizer_arguments(Optimizer().name))
 
 
@@ -51,12 +57,14 @@ def key_hint(root: type[BaseModel], path: str, known: Collection[str] = ()) -> s
     """Return a hint with the keys that an unknown ``path`` may mean. Its section has the ``known`` ones."""
     name = path.rpartition(".")[2].casefold()
     keys = list(_keys(root))
+    # The key of a component that is not selected by default is offered only for an exact match.
     words = {word for key in keys for word in key.words if not key.needs or word == name}
     matches = get_close_matches(name, {*words, *known}, n=1, cutoff=_ONE_TYPO)
     # The last word of a name such as local_epochs says what it is.
     word = matches[0] if matches else name.rpartition("_")[2]
 
     def distance(key: _Key) -> tuple[bool, bool, bool]:
+        """Prefer the same path, then keys that need no other setting, then those of the same section."""
         top_section = path.partition(".")[0]
         return key.path != path, bool(key.needs), not key.path.startswith(top_section + ".")
 
@@ -81,6 +89,7 @@ def value_hint(root: type[BaseModel], path: str, given: str, known: list[str]) -
     if matches := get_close_matches(given.casefold(), values, n=1, cutoff=_ONE_TYPO):
         return f"; did you mean {values[matches[0]]!r}?"
 
+    # The value may be valid for another key.
     owner = next((key.path for key in keys if given and given in key.values.values()), "")
     owner_hint = f" ({given!r} is a value of {owner})" if owner else ""
     return did_you_mean(given, known) + owner_hint

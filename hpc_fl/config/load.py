@@ -139,8 +139,10 @@ def dump_config(config: Config) -> str:
 
 def dump_settings(config: Config) -> str:
     """Serialise a configuration for a later job, without the defaults that it may replace or warn of."""
+    # The user's own data may decide the partition and the number of parties, unless those are written out.
     open_keys = unset_division(config) if isinstance(config.data, Custom) else ()
     tree = config.model_dump(mode="json", exclude=set(open_keys))
+    # A learning rate that is written out would count as the user's choice, and silence the warning.
     for key in surprising_rates(config):
         del tree["training"][key]["lr"]
     return _dump(tree)
@@ -245,6 +247,7 @@ def _shortened(text: str) -> str:
 
 
 def _explain_one(item: Any, root: type[BaseModel]) -> str:
+    """Return the line for one entry of pydantic's ``ValidationError.errors()``."""
     path, section = _locate_key(item["loc"], root)
     kind = item["type"]
 
@@ -275,9 +278,11 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
     if kind == "string_pattern_mismatch":  # The last part of a list's entry is its index.
         field_name = path.rstrip(".0123456789").rpartition(".")[2]
         field = section.model_fields.get(field_name)
-        expected = (field and field.description) or expected
+        if field and field.description:  # The description says in words what the pattern allows.
+            expected = field.description
     elif kind in ("literal_error", "model_type") and isinstance(item["input"], str):
-        expected += value_hint(root, path, _shortened(item["input"]), re.findall("'(.+?)'", expected))
+        allowed_values = re.findall("'(.+?)'", expected)  # pydantic's message has them in quotes
+        expected += value_hint(root, path, _shortened(item["input"]), allowed_values)
     return f"{path}: got {_shortened(repr(item['input']))}, expected {expected}"
 
 
@@ -287,10 +292,10 @@ def _locate_key(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, t
     Pydantic inserts component names and union member types into ``loc``. They are dropped from the key.
     """
     path: list[str] = []
-    members: dict[str, type[BaseModel]] = {}
-    holder = section = root
+    members: dict[str, type[BaseModel]] = {}  # the components that the last key can select, by name
+    holder = section = root  # `holder` has the last key, and `section` would have the next.
     for part in map(str, loc):
-        if part in members:
+        if part in members:  # A component's name only says which class the next key belongs to.
             section = members[part]
             members = {}
         elif not part.startswith(("literal[", "function-", "constrained-")):

@@ -30,7 +30,7 @@ class _Loader(yaml.SafeLoader):
     """A safe loader that builds values only from events that are within the limits."""
 
     def __init__(self, text: str, repeated_key: Callable[[str], object]) -> None:
-        super().__init__("")
+        super().__init__("")  # The three methods below replace the base class's parser.
         self._events = deque(bounded_events(text))
         self._repeated_key = repeated_key
 
@@ -49,6 +49,7 @@ class _Loader(yaml.SafeLoader):
         return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        """Compose a mapping, and report each key that it repeats. The merge key ``<<`` may be repeated."""
         node = super().compose_mapping_node(anchor)
         lines: dict[tuple[str, str], int] = {}
         for key, _ in node.value:

@@ -1,4 +1,7 @@
-"""Applies ``key.sub=value`` overrides to a nested configuration, and notes the keys that they drop."""
+"""Applies ``key.sub=value`` overrides to a nested configuration, and notes the keys that they drop.
+
+A bare name is an override such as ``strategy=fedadam``, which gives a section only its component's name.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ def is_bare_name(key: str, value: Any) -> bool:
 def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
     """Set a nested key in place. Naming another component drops the previous component's keys."""
     *sections, last = path
+    # Descend to the key's section. A section that is only a name, or is missing, becomes a mapping.
     for section in sections:
         inner = tree.get(section)
         if isinstance(inner, str):
@@ -72,7 +76,8 @@ def overridden(
     result, warnings = _apply(tree, overrides)
     bare = {key: value for key, value in overrides if is_bare_name(key, value)}
     # Fall back to replacing sections only if the result is invalid and replacing all of them cures it.
-    if bare and (why := problem(result)) and not problem(_apply(tree, overrides, bare)[0]):
+    why = problem(result) if bare else ""
+    if why and not problem(_apply(tree, overrides, bare)[0]):  # _apply returns (tree, warnings).
         for key in list(bare):  # Only the sections that are in the way are replaced.
             if not problem(_apply(tree, overrides, bare.keys() - {key})[0]):
                 del bare[key]
@@ -90,6 +95,7 @@ def _apply(
     removed_by_override = dict[str, Tree]()
     for key, value in overrides:
         is_bare = is_bare_name(key, value)
+        # Only a component's name can drop keys. leaves() flattens the tree to {dotted key: value}.
         before = leaves(tree) if is_bare or key.endswith(".name") else {}
         target = f"{key}.name" if is_bare and key not in replaced else key
         set_key(tree, target.split("."), value)

@@ -51,12 +51,12 @@ def needs_consent(code: str) -> str:
 
 def why_parties_stay(config: RunSchema) -> str | None:
     """Return why the configuration keeps each party on its home rank, or None if parties may move."""
-    asked = config.comm.move_parties
+    asked = config.comm.move_parties  # True, False, or None if the user has not said
     exchange = config.exchange
     options = [setting.option for setting in restricted_settings(config)]
     unlisted = [option for option in options if option not in MOVABLE | OWN_CODE]
     own_code = [option for option in options if option in OWN_CODE]
-    encodes_parties = exchange.carrier == "allgather"
+    encodes_parties = exchange.carrier == "allgather"  # Other collectives encode only each rank's sum.
     if encodes_parties and isinstance(exchange.codec, CustomCodec):
         own_code.append("exchange.codec=custom")
     reasons = {

@@ -35,6 +35,7 @@ class Config(RunSchema):
     @model_validator(mode="before")
     @classmethod
     def _keep_named_parties(cls, given: Any) -> Any:
+        """Make ``natural`` the default partition of a data set that names its own parties."""
         is_named = isinstance(given, dict) and names_parties(given.get("data"))
         return {"partition": "natural", **given} if is_named else given
 

@@ -78,8 +78,9 @@ class CheckpointSection(Section):
 
     def most_at_once(self, rounds: int) -> int:
         """Return how many checkpoints a run may have on disk, including the one being written."""
-        scheduled = 1 if self.every is None else -(-rounds // self.every)
+        scheduled = 1 if self.every is None else -(-rounds // self.every)  # rounded up
         timed = 0 if self.seconds is None else min(self.keep, 2)  # These last while among the two newest.
+        # Of the scheduled ones there are at most `keep`, the best one, and the one being written.
         return min(rounds, min(scheduled, self.keep + self.best + 1) + timed)
 
 
@@ -182,8 +183,10 @@ class Parallel(Section):
     @property
     def total(self) -> int:
         """The number of pipeline stages."""
-        devices = self.party_ranks * max(1, len(self.devices or "1") // self.shards)
-        default_stages = len(self.cuts) + 1 if self.cuts else devices
+        devices_per_rank = len(self.devices or "1")  # Without a list, a rank has one device.
+        # A stage takes `shards` devices.
+        stages_by_devices = self.party_ranks * max(1, devices_per_rank // self.shards)
+        default_stages = len(self.cuts) + 1 if self.cuts else stages_by_devices
         return self.stages or default_stages
 
     @property
@@ -333,7 +336,7 @@ class RunSchema(Section):
     @property
     def expected_updates(self) -> int:
         """The expected number of updates that one round aggregates."""
-        if self.keeps_pace != "synchronous":
+        if self.keeps_pace != "synchronous":  # FedBuff collects `buffer` updates, and the others take one.
             return int(self.strategy.options().get("buffer", 1))
         sampling_rate = getattr(self.cohort, "rate", 1.0)
         cohort_size: int = getattr(self.cohort, "size", int(sampling_rate * self.parties))

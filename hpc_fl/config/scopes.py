@@ -1,5 +1,7 @@
 """Classifies every configuration key by who decides its value at a site.
 
+A site is an organisation that runs its own ranks. The lead (rank 0) proposes the configuration to the sites.
+
 A new key must be added to :data:`SCOPES`, unless it is a codec's or a strategy's option. A key that names
 something to open is ``FILE``, and one that names a place to write or send to is ``OWN``.
 """
@@ -111,6 +113,7 @@ _SECTION_SCOPES: Final[Mapping[str, Scope]] = {
 
 def scope_of(key: str) -> Scope:
     """Return the scope of a dotted key. An entry of a mapping, such as ``args``, has the mapping's scope."""
+    # Drop the last part of the key until the rest has a scope.
     while key and key not in SCOPES and key not in _SECTION_SCOPES:
         key = key.rpartition(".")[0]
     return SCOPES.get(key) or _SECTION_SCOPES.get(key, Scope.SHARED)
@@ -121,6 +124,7 @@ def leaves(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name, value in tree.items():
         key = f"{prefix}{name}"
+        # A mapping is one value if it is an argument of the user's function, or a key such as data.ranges.
         is_value = prefix.endswith(".args.") or (key in SCOPES and name != "args")
         if isinstance(value, dict) and not is_value:
             values |= leaves(value, f"{key}.")

@@ -57,6 +57,7 @@ def upgrade_config(tree: Mapping[str, Any], source: object = "format", since: in
     except ValidationError:
         return upgraded  # The caller validates the tree, and explains its errors.
     for key, value in _resets(config):
+        # Walk down the dotted key, so that holder[name] is its entry in the tree.
         section, *path = key.split(".")
         holder = upgraded
         name = section
@@ -87,6 +88,7 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     if is_four_bits(codec) and is_four_bits(requested["codec"]):  # The long spelling may state its block.
         requested["codec"] = dict(codec)
 
+    # The default block of 1-bit has changed. A request with a later default continues with the stored block.
     defaults = [codec | {"block": block} for block in (AUTO_BLOCK, SIGN_BLOCK)]
     had_earlier_block = codec["name"] == "onebit" and codec["block"] in (None, SIGN_BLOCK)
     if had_earlier_block and requested["codec"] in defaults:
@@ -96,6 +98,7 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
                 "exchange.codec: the run began with one scale for all signs, and continues with it"
             )
 
+    # So has the default ratio of top-k under gossip.
     had_usual_ratio = (
         stored["topology"] is not None and codec["name"] == "topk" and codec["ratio"] == USUAL_RATIO
     )
@@ -115,16 +118,22 @@ def earlier_reading(config: Config, stored: Config, first_format: int) -> dict[s
 
     readings: dict[str, Any] = {}
     for key, value in config.origin.overrides:
-        was = _section(stored, key)
-        now = _section(config, key)
-        if is_bare_name(key, value) and isinstance(was, Named) and was.name == value and was != now:
+        stored_section = _section(stored, key)
+        current_section = _section(config, key)
+        # A bare name is an override such as strategy=fedadam, which gives only a component's name.
+        if (
+            is_bare_name(key, value)
+            and isinstance(stored_section, Named)
+            and stored_section.name == value
+            and stored_section != current_section
+        ):
             # The name reset its section, and with it the earlier overrides inside that section.
             readings = {
                 earlier_key: reading
                 for earlier_key, reading in readings.items()
                 if not f"{earlier_key}.".startswith(f"{key}.")
             }
-            readings[key] = was.model_dump(mode="json")
+            readings[key] = stored_section.model_dump(mode="json")
         elif any(f"{key}.".startswith(f"{section}.") for section in readings):
             readings[key] = value  # A key after the name counted then, too.
 
@@ -135,6 +144,7 @@ def earlier_reading(config: Config, stored: Config, first_format: int) -> dict[s
 
 
 def _section(config: Config, key: str) -> object:
+    """Return the value at a dotted key, or None if there is none."""
     return reduce(lambda section, name: getattr(section, name, None), key.split("."), cast("object", config))
 
 
@@ -177,6 +187,7 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
     if attack is not None:
         vertical = mode is Mode.VERTICAL and (attack.name == "nan" or config.data.local)
         if vertical or (attack.name == "a_little" and config.single_update):
+            # Without its attack, a section with no other keys would turn virtual time on, so it goes too.
             yield ("simulate", None) if config.timing is None else ("simulate.attack", None)
 
 

@@ -35,6 +35,7 @@ def setting_warnings(config: Config) -> Iterator[str]:
 def surprising_rates(config: Config) -> dict[str, Optimizer]:
     """Return the optimisers other than SGD that train at a default rate which is not torch's, by key."""
     training = config.training
+    # The rate does not matter without local steps, or if a schedule's max_lr replaces it in all groups.
     is_replaced = training.schedule is not None and "max_lr" in training.schedule.options()
     if config.strategy.spec.gradient_only or (is_replaced and not _other_rates(training)):
         return {}
@@ -63,6 +64,7 @@ def _other_rates(training: Training) -> dict[str, float]:
 
 
 def _scaled_groups(training: Training) -> Iterator[str]:
+    """Yield a warning for each group whose own rate also scales a schedule's absolute rates."""
     options = {} if training.schedule is None else training.schedule.options()
     absolute = " and ".join(f"{key}={options[key]}" for key in _ABSOLUTE_RATES if options.get(key))
     if absolute:

@@ -83,6 +83,7 @@ def _optimizers() -> dict[str, _Arguments]:
 
 def optimizer_arguments(name: str) -> _Arguments:
     """Return the arguments of a torch.optim class, or none if the installed torch lacks it."""
+    # The class Adam is in adam.py. Some files start with an underscore, as _muon.py does.
     files = [file for file in (name.lower(), f"_{name.lower()}") if (_optim_folder() / f"{file}.py").exists()]
     if files and name in _OPTIMIZERS:
         return _constructor_arguments(files[0]).get(name, {})
@@ -125,6 +126,7 @@ def _constructor_arguments(file: str) -> dict[str, _Arguments]:
 
 
 def _with_defaults(signature: ast.arguments) -> _Arguments:
+    # ast lists the defaults of only the last positional arguments.
     required = [None] * (len(signature.args) - len(signature.defaults))
     defaults = [*required, *signature.defaults, *signature.kw_defaults]
     pairs = list(zip([*signature.args, *signature.kwonlyargs], defaults, strict=True))

@@ -166,6 +166,7 @@ class ScheduleSection(_OfTorch):
 
     @model_serializer(mode="wrap", when_used="json")
     def _without_callables(self, serialize: Callable[[Self], Any]) -> Any:
+        """Write ``python`` in place of each function object, which JSON cannot hold."""
         names = {key: FROM_PYTHON for key, value in self.functions.items() if callable(value)}
         return serialize(self.model_copy(update=names))
 

@@ -69,11 +69,16 @@ def check_tree(tree: object) -> None:
 
 
 def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
+    """Pass the events on, and raise YamlLimitError as soon as the expanded document exceeds a limit.
+
+    An alias (``*name``) repeats the value of an anchor (``&name``), and so counts with that value's size.
+    """
     anchors: dict[str | None, _Extent | None] = {}  # None while the anchor's value is still open.
-    parents: list[tuple[str | None, _Extent]] = []  # The totals at the start of each, and its depth so far.
+    # The open lists and mappings: each one's anchor, the totals at its start, and its depth so far.
+    parents: list[tuple[str | None, _Extent]] = []
     values = characters = 0
     for event in events:
-        depth = 0
+        depth = 0  # the nesting depth of the value that this event completes
         if isinstance(event, yaml.ScalarEvent):
             values += 1
             characters += len(event.value)

@@ -68,6 +68,7 @@ _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     evaluation.check_function,
 )
 _READ_PARTIES: Final = (parties.check_cohort_size, training.check_steps, strategy.check_local_optimizer)
+"""The value checks that read ``config.parties``."""
 
 
 def check_config(config: RunSchema, *, counted: bool = False) -> Iterator[str]:

@@ -1,4 +1,10 @@
-"""Checks that codec, collective, error feedback, aggregator and server ranks fit together."""
+"""Checks that codec, collective, error feedback, aggregator and server ranks fit together.
+
+``exchange.carrier`` is the collective in use, with ``auto`` resolved, and a codec's ``carried_by`` lists the
+collectives that can reduce its payloads. ``exchange.keeps`` says whether error feedback is in use, and is
+None for a user's codec. ``exchange.own_elements`` names the key, if any is set, under which parties keep
+their unsent changes in their own models.
+"""
 
 from __future__ import annotations
 
@@ -146,6 +152,7 @@ def check_own_elements(config: RunSchema) -> Iterator[str]:
     if not exchange.codec.spec.selects:
         name = short_name(exchange.codec)
         yield f"{got} exchange.codec: {name}, which selects no elements. Use topk instead."
+    # The only key of error feedback that may be set is `local`, which also turns `enabled` on.
     local = exchange.error_feedback.local
     plain = ErrorFeedbackSection(enabled=local or None, local=local)
     if exchange.aggregator.name != "mean" or exchange.error_feedback != plain:
@@ -195,6 +202,7 @@ def check_servers(config: RunSchema) -> Iterator[str]:
     if not comm.servers:
         return
     got = f"comm.servers: got {comm.servers} with"
+    # The servers replace the collective, so that key must stay auto, or be sharded for a user's codec.
     expected = "sharded" if isinstance(exchange.codec, Custom) else "auto"
     if exchange.collective != expected or exchange.carrier == "allgather":
         yield (

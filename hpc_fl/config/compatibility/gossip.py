@@ -25,8 +25,9 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
         )
         return
     method = exchange.method
+    # The name for messages is the user's own word, which may be a rule that `method` resolves to choco.
     name = method if gossip.method == "auto" else gossip.method
-    if "choco" in methods:
+    if "choco" in methods:  # Lookahead accepts the same codecs.
         methods += ("lookahead",)
     if method not in methods:
         yield (
@@ -43,6 +44,7 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
             f"exchange.gossip.step: got {gossip.step} with exchange.gossip.method: {name}, which always "
             "takes a full step. Remove exchange.gossip.step."
         )
+    # These methods keep copies of the neighbours' models, and send only compressed differences to them.
     has_copies = method in ("choco", "lookahead")
     if has_copies and topology.name == "random_matching":
         yield (

@@ -19,7 +19,7 @@ def check_cohort_size(config: RunSchema) -> Iterator[str]:
     """Yield an error if the cohort asks for more parties, or for other ids, than there are."""
     cohort = config.cohort
     parties = config.parties
-    size = getattr(cohort, "size", 0)
+    size = getattr(cohort, "size", 0)  # 0 for a cohort without a fixed size
     candidates = getattr(cohort, "candidates", None) or parties
     if candidates > parties:
         yield f"cohort.candidates: got {candidates}, expected at most {parties} (parties)"

@@ -43,6 +43,7 @@ def check_secure_aggregation(config: RunSchema) -> Iterator[str]:
 
 def check_secure_cohort_size(config: RunSchema) -> Iterator[str]:
     """Yield an error if a secure sum has so few terms that a party could infer another's."""
+    # A round sums at most its cohort, and fewer updates if cohort.first closes it early.
     parties = min(getattr(config.cohort, "size", config.parties), config.cohort.first or config.parties)
     if config.exchange.secure is not None and parties < _FEWEST_IN_A_SUM:
         yield (
@@ -72,6 +73,7 @@ def check_noise(config: RunSchema) -> Iterator[str]:
             yield f"{got} partition: vertical, where each party noises its own activations. Use where: local."
         return
     if noise.where == "distributed" and (exchange.secure is None or exchange.secure.bits != 32):
+        # `got` ends in "with", so this reads "without".
         yield f"{got}out 32-bit secure aggregation to hide each share. Set exchange.secure, with bits: 32."
     if noise.where == "central" and exchange.codec.name != "identity" and exchange.secure is None:
         yield (
@@ -88,6 +90,7 @@ def check_noise(config: RunSchema) -> Iterator[str]:
 
 
 def _check_clip(exchange: ExchangeSection, noise: NoiseSection) -> Iterator[str]:
+    """Yield an error unless the noise is the last transform, and directly follows a suitable clip."""
     got = "exchange.transforms: got noise"
     noise_index = exchange.transforms.index(noise)
     clip = exchange.transforms[noise_index - 1] if noise_index else None

@@ -1,4 +1,8 @@
-"""Find the options that a configuration sets."""
+"""Find the options that a configuration sets.
+
+An option is a dotted key that differs from its default, such as ``training.dp``, or one value of a key in
+``CHOICES``, such as ``strategy=fedavg``. Modes and privacy features list the options that they support.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom, Named, Section
 
 _OWNERS: Final = {key: option for option, keys in PARAMETERS.items() for key in keys}
+"""For each key that only tunes an option, that option."""
 _CLASSIFIED: Final = UNRESTRICTED.union(_OWNERS, *(mode.options for mode in Mode))
 
 
@@ -54,6 +59,7 @@ def restricted_settings(config: RunSchema) -> list[Setting]:
 
 
 def _walk(section: Section, prefix: str) -> Iterator[Setting]:
+    """Yield the settings of a section and of its subsections, whose keys start with ``prefix``."""
     for name, field in type(section).model_fields.items():
         key = prefix + name
         value = getattr(section, name)
@@ -64,6 +70,7 @@ def _walk(section: Section, prefix: str) -> Iterator[Setting]:
             default = field.default
         else:
             default = field.get_default(call_default_factory=True)
+        # A section that is always present, such as `training`, is no option itself. Only its keys are.
         only_groups_keys = isinstance(default, Section) and not isinstance(default, Named)
         if key in CHOICES:
             chosen = value if isinstance(value, tuple) else (value,)
@@ -75,6 +82,7 @@ def _walk(section: Section, prefix: str) -> Iterator[Setting]:
 
 
 def _choice(key: str, value: Named | str) -> Setting:
+    """Return the setting ``key=name`` for a chosen component, where the user's own code is "custom"."""
     if isinstance(value, str):
         name = value
     elif isinstance(value, Custom):

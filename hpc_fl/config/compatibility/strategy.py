@@ -19,12 +19,14 @@ def check_local_optimizer(config: RunSchema) -> Iterator[str]:
             f"training.optimizer.line_search_fn: given with strategy: {strategy.name}, which corrects the "
             "gradient but not the loss that a line search compares. Remove line_search_fn."
         )
+    # SCAFFOLD's option 2 derives the control variate from the update, as if it were a sum of gradients.
     if options.get("option") == 2 and optimizer.name != "SGD":
         yield (
             f"strategy.option: got 2 with training.optimizer.name: {optimizer.name}, whose steps are not "
             "proportional to the gradient. Use option 1, or SGD."
         )
     cohort_size = getattr(config.cohort, "size", config.parties)
+    # In EASGD, the global model moves by the share cohort_size * lr * rho towards the parties' mean.
     if strategy.spec.pulls_by_rho and options["rho"] > (largest_rho := 1 / (cohort_size * optimizer.lr)):
         yield (
             f"strategy.rho: got {options['rho']:g} with {cohort_size} parties and training.optimizer.lr: "

@@ -44,6 +44,8 @@ def _selection(config: RunSchema) -> str:
         return f"exchange.topology: {config.exchange.topology.name}"
     if mode in (Mode.VERTICAL, Mode.STREAMING, Mode.OVERLAP):
         return DECLARATIONS[mode].selected_by
+
+    # The remaining modes also exist in virtual time, which `simulate` selects.
     if config.keeps_pace != "synchronous":
         chosen = f"strategy: {config.strategy.name}" if config.pace is None else f"pace: {config.keeps_pace}"
     elif cohort.late == "next":
@@ -57,6 +59,7 @@ def _selection(config: RunSchema) -> str:
 
 def _remedy(setting: Setting, allowed: Options) -> str:
     """Say how to take back ``setting``, naming the other values of its key that are allowed."""
+    # A choice is written key=value. For any other option, partition() finds no "=".
     key, is_choice, _ = setting.option.partition("=")
     options = sorted(allowed | UNRESTRICTED)
     values = [option.partition("=")[2] for option in options if option.startswith(f"{key}=")]
@@ -68,6 +71,7 @@ def _remedy(setting: Setting, allowed: Options) -> str:
 
 
 def _other_modes(setting: Setting) -> str:
+    """Return the end of a message that suggests modes which implement ``setting``, or "" if none does."""
     modes = [mode for mode in Mode if setting.option in mode.options]
     if not modes:
         return ""

@@ -41,7 +41,7 @@ def check_schedule(config: RunSchema) -> Iterator[str]:
     if schedule.per == "step" and training.steps is None:
         yield "training.schedule.per: got 'step' with training.steps: null. Set the steps of a round."
     warmup = schedule.options().get("warmup", 0)
-    length = config.rounds * training.rates
+    length = config.rounds * training.rates  # The schedule advances `rates` times in a round.
     if schedule.name == WARMUP_COSINE and not (isinstance(warmup, int) and 0 <= warmup < length):
         yield (
             f"training.schedule.warmup: got {warmup!r}, expected 0 to {length - 1}, as the run has {length} "
@@ -59,6 +59,7 @@ def check_executor(config: RunSchema) -> Iterator[str]:
 
 
 def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
+    """Yield the reasons why several parties cannot be trained as one batched model."""
     training = config.training
     model = config.model
     own_state = {
@@ -93,6 +94,7 @@ def _hogwild_obstacles(config: RunSchema) -> Iterator[str]:
 
 
 def _whole_float32_step_obstacles(config: RunSchema) -> Iterator[str]:
+    """Yield the obstacles that vmap and hogwild share. In each text, "it" is the executor."""
     training = config.training
     if training.optimizer_groups:
         yield "training.optimizer_groups is set, and it steps all parameters alike"
@@ -177,6 +179,7 @@ def _cocoa_conflicts(config: RunSchema) -> Iterator[str]:
         yield f"cohort: {config.cohort.name}, which reweights its exact steps. Use cohort all or uniform"
     if exchange.secure is not None and exchange.secure.bits < 32:
         yield f"exchange.secure.bits: {exchange.secure.bits}, which rounds its exact steps. Use 32"
+    # The section as it would be if only the solver and the tolerated keys were set.
     plain = Training(solver=training.solver, **training.model_dump(include=_TOLERATED_BY_COCOA))
     is_mean = config.strategy.is_plain_mean and exchange.carrier == "dense" and not exchange.transforms
     if not is_mean or training != plain:
