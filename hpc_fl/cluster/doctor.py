@@ -29,6 +29,7 @@ _OPTIONAL: Final = (
     ("matplotlib", "matplotlib", "reports and plots"),
     ("sklearn", "scikit-learn", "the digits and breast_cancer data"),
 )
+"""The optional packages, as (module, name for pip, purpose)."""
 
 __all__ = ["Finding", "findings", "print_doctor"]
 
@@ -73,6 +74,7 @@ def _mpi() -> Iterator[Finding]:
         MPI.THREAD_SERIALIZED: "serialized", MPI.THREAD_MULTIPLE: "multiple",
     }  # fmt: skip
     standard = ".".join(map(str, MPI.Get_version()))
+    # ULFM is MPI's fault tolerance. mpi4py leaves its error code undefined if the library lacks it.
     ulfm = MPI.ERR_PROC_FAILED != MPI.UNDEFINED and vendor == "Open MPI" and version[0] >= 5
     obstacle = ulfm_obstacle(version[0] if vendor == "Open MPI" else None)
     ulfm_use = "yes; hpc-fl train -n uses it" if obstacle is None else f"yes; not with -n here: {obstacle}"
@@ -81,9 +83,10 @@ def _mpi() -> Iterator[Finding]:
 
     yield Finding("MPI", f"{vendor} {'.'.join(map(str, version))}, standard {standard}", hidden_mpi_warning())
     yield Finding("MPI threads", levels[MPI.Query_thread()])
-    yield Finding(
-        "ULFM", ulfm_use if ulfm else "no", "" if ulfm else "install Open MPI 5 to detect failed ranks"
-    )
+    if ulfm:
+        yield Finding("ULFM", ulfm_use, "")
+    else:
+        yield Finding("ULFM", "no", "install Open MPI 5 to detect failed ranks")
     cuda_awareness = "yes" if takes_gpus else "no: GPU tensors are staged in pinned host memory"
     yield Finding("CUDA-aware MPI", cuda_awareness, host_copy_warning() if usable_gpus() else "")
 
@@ -95,7 +98,8 @@ def _mpirun() -> Iterator[Finding]:
         yield Finding("mpirun", "none", str(error))
         return
     major = open_mpi_major(path)
-    yield Finding("mpirun", f"{path} ({'not Open MPI' if major is None else f'Open MPI {major}'})")
+    vendor = "not Open MPI" if major is None else f"Open MPI {major}"
+    yield Finding("mpirun", f"{path} ({vendor})")
 
 
 def _cores() -> Iterator[Finding]:

@@ -73,6 +73,7 @@ def check_codecs(transport: TorchTransport, device: torch.device) -> None:
             module = _Product(len(pattern)).to(device)
             model = DistributedDataParallel(module)
             state = compress(model, codec)
+            # Rank r's gradient is (r + 1) * pattern, so the mean over P ranks is (P + 1) / 2 * pattern.
             model((pattern * (transport.rank + 1)).to(device)).backward()
             state.close()
             results.append((module.weight.grad, pattern * ((transport.size + 1) / 2)))
@@ -83,7 +84,8 @@ def check_codecs(transport: TorchTransport, device: torch.device) -> None:
 class _MeanOverRanks(torch.autograd.Function):
     @staticmethod
     def forward(_context: Any, x: Tensor) -> Tensor:
-        dist.all_reduce(mean := x / dist.get_world_size())
+        mean = x / dist.get_world_size()
+        dist.all_reduce(mean)
         return mean
 
     @staticmethod
@@ -161,6 +163,7 @@ def check_sync_batch_norm(transport: TorchTransport, device: torch.device) -> di
         state.close()
 
     # The first bucket also waits for the other ranks, and the last one for all exchanges.
+    # hook_seconds is (steps, buckets), and each bucket gets its median over the steps.
     first, *middle, last = map(median, zip(*hook_seconds[_WARM_UP:], strict=True))
     seconds = {"per_bucket": median(middle), "first_bucket": first, "last_bucket": last}
     rank_results = allgather_json(
@@ -187,8 +190,10 @@ def bucket_lines(found: dict[str, Any]) -> list[str]:
     times = {name: format_seconds(seconds) for name, seconds in found["host_seconds"].items()}
     buckets = f"{found['buckets']} buckets of {format_bytes(found['bucket_bytes'])}"
     on_cpu = "on the CPU, the times include encoding and sending, and our own layer replaces SyncBatchNorm"
-    return [
+    lines = [
         f"host time per bucket: {times['per_bucket']} ({buckets}, {found['algorithm']})",
         f"with their waits, the first takes {times['first_bucket']} and the last {times['last_bucket']}",
-        *([on_cpu] if found["device"] == "cpu" else []),
     ]
+    if found["device"] == "cpu":
+        lines.append(on_cpu)
+    return lines

@@ -25,7 +25,7 @@ _N: Final = 100_003
 def lossless_pattern(codec: Codec) -> Tensor:
     """Return a buffer whose multiples, and their sums, ``codec`` sends without loss."""
     x = torch.randn(_N, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
-    if isinstance(codec, TopK):
+    if isinstance(codec, TopK):  # Far fewer than 1% of the elements are nonzero, so top-k selects them all.
         return x * (torch.arange(_N) % 401 == 0)
     return x.sign() if codec.scales_signs else x
 
@@ -42,6 +42,7 @@ def check_reduction(codec: Codec, transport: Transport, device: torch.device) ->
     for buffer in buffers:
         collective.allreduce(buffer)
     collective.close()
+    # Rank r has sent (r + turn) * pattern, and the mean of r over P ranks is (P - 1) / 2.
     for turn, buffer in enumerate(buffers, 1):
         require_close(buffer, pattern * ((transport.size - 1) / 2 + turn))
 
@@ -69,6 +70,7 @@ def check_pipeline(transport: Transport, device: torch.device) -> None:
 
     n_pairs = -(-transport.size // 2)  # rounded up
     with closing(transport.split(transport.rank % n_pairs)) as pair:
+        # With an odd number of ranks one has no partner, and runs both stages itself.
         model = split(module, x.to(device), devices=[device] * (2 // pair.size), balance="layers", party=pair)
         model.backward(x.to(device), y, nn.functional.mse_loss)
     for name, parameter in module.named_parameters():

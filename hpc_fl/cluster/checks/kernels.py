@@ -1,4 +1,10 @@
-"""One call of every kernel, compared with the NumPy reference."""
+"""One call of every kernel, compared with the NumPy reference.
+
+The ``_*_calls`` generators yield tuples (kernel name, *arguments). Their ``g`` and ``e`` are random vectors
+that stand for a gradient and an error-feedback residual. Arrays of zeros are outputs, and numbers such as 0.3
+and 7 are arbitrary weights and random keys. The reference runs each call before the next one is built, so an
+output of one call can be an input of the next. :class:`Backend` documents the arguments of every kernel.
+"""
 
 from collections.abc import Iterator
 from copy import deepcopy
@@ -42,7 +48,7 @@ def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
     yield "decode_gaps", gaps[: Backend().encode_gaps(indices, gaps)], _N, _zeros(_K, "int32")
     yield "encode_mask", indices, mask
     yield "decode_mask", mask, _N, _zeros(_K, "int32")
-    chunk_format = (1024, 16, 2)
+    chunk_format = (1024, 16, 2)  # (elements in a chunk, selected elements of a chunk, bits per value)
     count = selected_count(_N, 1024, 16)
     chunks = (_zeros(code_bytes(_N, *chunk_format), "uint8"), _zeros(-(-_N // 1024)))
     steps = _zeros(count, "int32")
@@ -59,7 +65,7 @@ def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
 
 
 def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
-    bounds = np.array([0, 77, 77, _N])
+    bounds = np.array([0, 77, 77, _N])  # Three segments: one ends inside a byte, and one is empty.
     bits = _zeros(_BYTES, "uint8")
     scales = _zeros(3)
     yield "add_sign", g, e, np.ones(3, "float32"), _zeros(_N), bounds, bits, scales
@@ -138,8 +144,8 @@ def check_kernel(name: str, device: torch.device) -> None:
     """Raise AssertionError unless a kernel gives the reference's results on the CPU and on ``device``."""
     for test_device in dict.fromkeys((torch.device("cpu"), device)):
         backend = backend_of(torch.empty(0, dtype=torch.float32, device=test_device))
-        if not isinstance(backend, TorchBackend) or name in KERNELS:
-            for call in reference_calls():
+        if not isinstance(backend, TorchBackend) or name in KERNELS:  # That backend has only some kernels.
+            for call in reference_calls():  # (name, arguments before, arguments after, result)
                 if call[0] == name:
                     _compare(backend, test_device, *call)
 
@@ -147,6 +153,7 @@ def check_kernel(name: str, device: torch.device) -> None:
 def _compare(
     backend: Backend, place: torch.device, name: str, before: list[Any], after: list[Any], result: Any
 ) -> None:
+    """Run a kernel on the arguments ``before``, and compare with the reference's ``after`` and ``result``."""
     where = f"{name} of the {backend.name} backend on {place}"
     arguments = [
         upload([argument.copy()], place)[0] if isinstance(argument, np.ndarray) else argument
@@ -156,10 +163,14 @@ def _compare(
     backend.check()
     if result is not None:
         np.testing.assert_equal(float(returned), result, where)
+
+    # Kernels write into their arguments. Count from the end, where the outputs with special rules are.
     for from_end, (actual, expected) in enumerate(zip(arguments[::-1], after[::-1], strict=True)):
         if isinstance(expected, np.ndarray):
-            defined = slice(result if from_end < _COUNTED.get(name, 0) else None)
-            tolerance = 1e-6 if name in _WITH_MEANS and not from_end else 0
+            is_counted = from_end < _COUNTED.get(name, 0)  # Only its first `result` elements are defined.
+            defined = slice(result if is_counted else None)
+            is_mean = name in _WITH_MEANS and not from_end
+            tolerance = 1e-6 if is_mean else 0
             np.testing.assert_allclose(
                 download([actual])[0][defined], expected[defined], tolerance, err_msg=where
             )

@@ -26,11 +26,13 @@ _PAYS_FROM: Final = 1.5
 def measure_links(transport: Transport, device: torch.device) -> dict[str, Any]:
     """Return the slowest link of each kind, and the seconds of an exchange with each codec (collective)."""
     assert transport.node is not None, "the built-in transports know their node"
+    # The link between nodes is timed among each node's first rank. Every other rank gets a color to itself.
     is_first = transport.local_rank == 0
     links: dict[str, Any] = {
         "inside": _link(transport, transport.node),
         "between": _link(transport, 0 if is_first else 1 + transport.rank),
     }
+    # Only the largest size that has been timed is reported.
     for n in _SIZES:
         seconds = {name: _time_exchange(transport, codec, n, device) for name, codec in CODECS.items()}
         if max(seconds.values()) > _LONG_ENOUGH:
@@ -42,6 +44,7 @@ def measure_links(transport: Transport, device: torch.device) -> dict[str, Any]:
 def _link(transport: Transport, color: int) -> dict[str, float] | None:
     """Time host messages around rings of the ranks with equal ``color``. Return None if all are alone."""
     with closing(transport.split(color)) as group:
+        # (latency, seconds per byte). The maximum of both over all ranks is then the slowest link.
         local_costs = (median(latencies(group)), 1 / max(bandwidths(group))) if group.size > 1 else (0.0, 0.0)
     latency, per_byte = (max_over_ranks(transport, cost) for cost in local_costs)
     return {"latency": latency, "bytes_per_second": 1 / per_byte} if per_byte else None

@@ -39,6 +39,7 @@ def describe_rank(device: torch.device) -> dict[str, Any]:
         "why_gpus_unused": why_gpus_unused(),
         "cores": sorted(os.sched_getaffinity(0)),
         "host_cores": os.cpu_count(),
+        # The library's first line up to a comma, such as "Open MPI v5.0.3". None without MPI.
         "mpi": mpi and " ".join(mpi.Get_library_version().strip("\0").splitlines()[0].split(",")[0].split()),
         "mpi_library": mpi and str(library.library_path()),
         "mpi_takes_gpus": mpi and library.supports_gpus(),
@@ -55,8 +56,10 @@ def rank_line(rank: int, facts: dict[str, Any]) -> str:
 
 def warnings_about(ranks: Sequence[Any]) -> Iterator[str]:
     """Yield a sentence for each finding that costs speed."""
+    # Sharing a GPU while another one idles is an error instead; see require_no_idle_gpus.
     yield from (text for text, some_idle in shared_gpus(ranks) if not some_idle)
-    affected = defaultdict(list)
+
+    affected = defaultdict(list)  # the ranks, by the text of each warning
     any_gpu = any(facts["gpus"] for facts in ranks)
     for rank, facts in enumerate(ranks):
         bound_to_one_core = len(facts["cores"]) == 1 and facts["host_cores"] != 1

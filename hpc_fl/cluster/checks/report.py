@@ -88,6 +88,7 @@ class Report:
 
 
 def _first_problem(entry: dict[str, Any]) -> str:
+    """Return the end of a check's line: the ranks that failed, with the first error, or those that hang."""
     if errors := entry.get("errors"):
         return f": on {format_ranks(list(errors))}: {next(iter(errors.values())).splitlines()[0]}"
     return f": on {format_ranks(list(entry['stacks']))}" if "stacks" in entry else ""
@@ -113,17 +114,20 @@ class Runner:
             self._control.barrier()  # The name is on disk before any rank can crash.
             outcomes = allgather_json(self._control, self._attempt(check))
             for key, result in (("stacks", "hung"), ("errors", "failed")):
-                if by_rank := {
-                    str(rank): outcome[key] for rank, outcome in enumerate(outcomes) if key in outcome
-                }:
+                by_rank = {str(rank): outcome[key] for rank, outcome in enumerate(outcomes) if key in outcome}
+                if by_rank:
                     entry.update({"result": result, key: by_rank})
-        if "stacks" in entry:
+        if "stacks" in entry:  # A thread that hangs cannot be stopped, so the whole job has to end.
             self.report.finish()
             self._control.barrier()
             self._control.abort(EXIT_FAILURE)
         return "errors" not in entry
 
     def _attempt(self, check: Callable[[], object]) -> dict[str, str]:
+        """Run a check here. Return {} if it passes, {"errors": text} if it fails, or {"stacks": text}.
+
+        The last means that it still runs after the time limit, and the text shows where.
+        """
         outcome = {}
 
         def run() -> None:

@@ -77,7 +77,10 @@ def _connect(report: Report, launch: runtime.Launch | None) -> tuple[Transport, 
 
 
 def _check_transport(run: Runner, name: str) -> None:
+    """Connect the ranks over the transport ``name``, and run all checks of the exchanges on it."""
+    # `run` returns only whether a check has passed, so each check leaves its result in a container.
     started: list[Transport] = []
+    # Without a launcher, this process connects to itself as rank 0 of 1.
     start = (
         partial(runtime.start, transport=name) if runtime.launched() else partial(connect, HashStore(), 0, 1)
     )
@@ -110,6 +113,7 @@ def _check_transport(run: Runner, name: str) -> None:
 def _check_ddp(run: Runner, transport: TorchTransport) -> None:
     content = run.report.content
     measurements = dict[str, Any]()
+    # NCCL refuses ranks that share a GPU.
     has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
     device, backend = (run.device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
     run(f"torch: DDP over {backend}", partial(ddp.check_codecs, transport, device))

@@ -100,7 +100,8 @@ class NetLab:
             raise ConfigError(f"delay: got {delay:g}, expected seconds, 0 or more")
         if not 0 < ttl < inf:
             raise ConfigError(f"ttl: got {ttl:g}, expected seconds, more than 0")
-        netns.bits_per_second(rate)
+        netns.bits_per_second(rate)  # raises ConfigError for an invalid rate
+        # The network's number, 0 here, is chosen when the lab comes up.
         self.layout = LabLayout(name, uuid.uuid4().hex, 0, hosts, rate, mtu, queue, delay)
         self.folder = STATE / name
         self.ttl = ttl
@@ -143,7 +144,7 @@ class NetLab:
                 self._prepare()
                 self._watch = watch = self._start_watch()
                 netns.build(self.layout)
-                if keep and watch.stdin is not None:
+                if keep and watch.stdin is not None:  # Otherwise the pipe stays open until this process ends.
                     watch.stdin.write(b"keep\n")
                     watch.stdin.close()
             except BaseException:
@@ -285,6 +286,7 @@ class NetLab:
         """Return the mpirun command for the lab. `sessions` is the folder for mpirun's session files."""
         per_host, remainder = divmod(ranks, self.layout.hosts)
         shares = [(host, per_host + (index < remainder)) for index, host in enumerate(self.layout.host_names)]
+        # `shares` holds (host, ranks), with the most ranks first. Only ranks on one host use shared memory.
         links = "tcp,self,sm" if shares[0][1] > 1 else "tcp,self"
         network = self.layout.network
         return [
@@ -317,6 +319,7 @@ def _no_lab(name: str) -> str:
 
 def _remove(name: str) -> None:
     netns.remove(name)
+    # Opening the FIFO wakes the watcher of a kept lab, which then exits.
     with suppress(OSError):  # nobody listens
         os.close(os.open(STATE / name / "gone", os.O_WRONLY | os.O_NONBLOCK))
     shutil.rmtree(STATE / name, ignore_errors=True)

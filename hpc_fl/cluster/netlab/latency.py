@@ -39,8 +39,9 @@ def open_port(name: str) -> socket.socket:
 def switch(seconds: float, ports: list[socket.socket]) -> None:
     """Forward frames between `ports` after a delay of `seconds`, learning MAC addresses. Never returns."""
     port_of_address: dict[bytes, socket.socket] = {}
-    in_flight: deque[tuple[float, socket.socket, bytes]] = deque()
+    in_flight: deque[tuple[float, socket.socket, bytes]] = deque()  # (due time, source port, frame)
     while True:
+        # Receive frames, but wait no longer than until the oldest one is due.
         wait = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
         for port in select(ports, [], [], wait)[0]:
             frame = port.recv(_MAX_FRAME_BYTES)
@@ -48,6 +49,8 @@ def switch(seconds: float, ports: list[socket.socket]) -> None:
             source_address = frame[_VNET_HEADER_BYTES + 6 : _VNET_HEADER_BYTES + 12]
             port_of_address[source_address] = port
             in_flight.append((time.monotonic() + seconds, port, frame))
+
+        # Forward the frames that are due. One for an unknown address goes to all other ports.
         while in_flight and in_flight[0][0] <= time.monotonic():
             _, source, frame = in_flight.popleft()
             target = port_of_address.get(frame[_VNET_HEADER_BYTES : _VNET_HEADER_BYTES + 6])

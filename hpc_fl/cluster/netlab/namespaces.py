@@ -38,6 +38,7 @@ _EXIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.01
 _BURST_SECONDS: Final = 1e-3
 QUEUE: Final = 20e-3
+"""The default length of a link's queue, in seconds at the link's rate."""
 _UNITS: Final = {
     prefix + unit: scale * bits
     for unit, bits in (("bit", 1), ("bps", 8))
@@ -83,6 +84,7 @@ def bits_per_second(rate: str) -> float | None:
     if rate == "none":
         return None
     match = re.fullmatch(r"(\d+(?:\.\d*)?|\.\d+)([a-z]*)", rate.lower())
+    # The groups are the number and the unit. An unknown unit gives 0, like any other invalid rate.
     bits = float(match[1]) * _UNITS.get(match[2] or "bit", 0) if match else 0
     if not bits:
         raise ConfigError(f"rate: got {rate!r}, expected none or what tc takes: 1gbit, 250mbit, 100mbps, ...")
@@ -115,6 +117,8 @@ def unavailable_reason(rate: str = "1gbit") -> str:
     tools = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "setpriv": "util-linux"}
     if missing := [tool for tool in tools if shutil.which(tool) is None]:
         return f"netlab: no {missing[0]} on PATH: apt-get install {tools[missing[0]]}"
+
+    # Try it in throwaway namespaces: first an empty command, and then the shaping of a link.
     shape = "tc qdisc add dev lo root tbf rate 1gbit burst 64kb latency 20ms"
     probe = ["unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c"]
     unshaped = "this kernel has no sch_tbf: --rate none leaves links unshaped"
@@ -148,7 +152,7 @@ def build(layout: LabLayout) -> None:
     )
     for number, host in enumerate(layout.host_names, 1):
         _build_host(layout, number, namespace(host), switch)
-    if layout.delay:
+    if layout.delay:  # latency.py forwards the frames in place of the bridge.
         ports = (f"p{number}" for number in range(1, layout.hosts + 1))
         program = [sys.executable, str(Path(__file__).with_name("latency.py")), f"{layout.delay}", *ports]
         background = ["sh", "-c", '"$@" </dev/null >/dev/null 2>&1 &', "aside"]
@@ -156,10 +160,12 @@ def build(layout: LabLayout) -> None:
 
 
 def _build_host(layout: LabLayout, number: int, space: str, switch: str) -> None:
+    """Create a host's namespace ``space``, and a shaped veth pair from it to the namespace ``switch``."""
     call(["ip", "netns", "add", space])
     port = f"p{number}"
     ends = f"netns {space} type veth peer name {port} mtu {layout.mtu} netns {switch}"
     call(["ip", "-batch", "-"], f"link add {INTERFACE} mtu {layout.mtu} {ends}")
+    # With a delay, latency.py reads the port, which must then stay off the bridge.
     joined = [] if layout.delay else [f"link set {port} master br0"]
     call(
         ["ip", "-n", switch, "-batch", "-"],
@@ -187,7 +193,7 @@ def _shape(layout: LabLayout) -> list[str]:
         return []
     # After a pause, a whole burst passes unshaped, so keep it short: 1 ms, but at least two packets. Longer
     # bursts do not raise the throughput.
-    burst = max(2 * (layout.mtu + 14), int(rate / 8 * _BURST_SECONDS))
+    burst = max(2 * (layout.mtu + 14), int(rate / 8 * _BURST_SECONDS))  # An Ethernet header has 14 bytes.
     queue = max(16 * layout.mtu, int(rate / 8 * layout.queue))
     return ["rate", f"{rate:.0f}bit", "burst", f"{burst}b", "limit", f"{burst + queue}b"]
 

@@ -53,7 +53,10 @@ def answer(
     nodes = nodes_for(machine, ranks, nodes)
     scenario = None if simulated is None else scenario_of(simulated)
     job = replace(workload_of(config, parameters), buckets=buckets)
-    per_node = -(-ranks // nodes)
+    per_node = -(-ranks // nodes)  # rounded up
+
+    # Forecast each power of two below `ranks`, and `ranks` itself, with equally many ranks on a node.
+    # At each count, the first forecast is that of the configured round, and the others are alternatives.
     rank_counts = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
     growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in rank_counts}
     forecasts = growth[ranks]
@@ -68,7 +71,7 @@ def answer(
         yield f"barrier: {describe_barrier(gossip.barrier)}"
     if ignored := uncounted(config, step_is_known=machine.step is not None):
         yield f"not counted, because the cost model lacks them: {', '.join(ignored)}"
-    if not job.masked:
+    if not job.masked:  # Secure aggregation leaves no choice of codec.
         yield from _advice(machine, job, ranks, nodes, forecasts)
     yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
     yield growth_table({count: at_count[0] for count, at_count in growth.items()})
@@ -91,11 +94,13 @@ def _advice(
     """Yield the recommended codec, and how the fastest gossip topology compares with its allreduce."""
     choice = choose_codec(job.on(machine, ranks, nodes), job.n, job.shapes)
     yield f"use {choice.why}"
+    # A forecast's `codec` is the codec's name followed by its options.
     allreduce = next(
         forecast
         for forecast in forecasts
         if (forecast.codec.split()[0], forecast.how) == (choice.codec, choice.collective)
     )
+    # The gossip forecasts with a known time to consensus. WORK has the names of the collectives.
     mixing = [
         forecast for forecast in forecasts if forecast.agreed_after is not None and forecast.how not in WORK
     ]
@@ -127,6 +132,7 @@ def scenario_of(text: str) -> Scenario:
 def _simulated(
     scenario: Scenario, round_: RoundForecast, ranks: int, steps: float, waits: Waits | None
 ) -> Iterator[str]:
+    """Simulate the scenario, and yield a line that compares its mean round with the forecast."""
     outcome = simulate(scenario, round_, ranks, steps, waits)
     n_rounds = len(outcome.ends)
     if not n_rounds:

@@ -19,6 +19,7 @@ _IN_A_STEP: Final = (
 )  # fmt: skip
 """Settings whose cost a measured or given local step includes."""
 _EXCEPTIONS: Final = ("exchange.codec.personal",)
+"""Settings that are not counted, although their section is."""
 
 
 def uncounted(config: Config, *, step_is_known: bool) -> list[str]:
@@ -28,6 +29,7 @@ def uncounted(config: Config, *, step_is_known: bool) -> list[str]:
     # A secure sum brings keys of its own, whose defaults are part of its cost.
     chosen: dict[str, Any] = {"secure": {} if config.exchange.secure else None}
     defaults = dict(_flattened(make_config({"exchange": chosen}).model_dump(mode="json")))
+    # A key that the defaults lack, such as another component's option, counts only if it is switched on.
     changed = [
         key for key, value in given.items() if value != defaults.get(key) and (value or key in defaults)
     ]

@@ -37,6 +37,7 @@ def growth_table(by_ranks: Mapping[int, RoundForecast]) -> Table:
     )
     table.columns[-1].justify = "left"
     for ranks, forecast in by_ranks.items():
+        # The phases' ends are rounded, and not their lengths, so that rounding errors do not add up.
         bar = ""
         drawn = 0
         elapsed = 0.0

@@ -53,18 +53,21 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     With ``codec: auto``, the first forecast uses the codec that a run would choose.
     """
     world = job.on(machine, ranks, nodes)
+    # Local training takes the busiest rank's steps, slowed by `crowding` if ranks outnumber the cores.
     step = job.flop / FLOPS if machine.step is None else machine.step.value
     n = job.n
     load = job.load(ranks)
     compute = world.crowding * load.busiest * step
 
     def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
+        """Price one exchange's ``work``. ``after`` is the number of rounds until consensus."""
         # With allgather, each party on a rank sends its own payload.
         payloads = load.parties if how == "allgather" else 1
+        # Buckets multiply the number of messages, but not the bytes.
         work = replace(work, messages=job.buckets * work.messages, handled=job.buckets * work.handled)
         encode = world.processor(work)
         exchange = world.network(work)
-        exchange += handshake_seconds(world, how) if how in WORK else 0.0
+        exchange += handshake_seconds(world, how) if how in WORK else 0.0  # only collectives, not gossip
         return RoundForecast(
             _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
         )
@@ -72,6 +75,7 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     def gossip_forecast(codec: Codec, gossip: Gossip) -> RoundForecast:
         return forecast(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
 
+    # The configured round comes first.
     configured = job.codec
     if configured is None:
         chosen = choose_codec(world, n, job.shapes)
@@ -88,6 +92,7 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     else:
         yield forecast(configured, how, work_of(world, configured, n, how))
 
+    # Then the other codecs and topologies, except the one that is configured.
     for candidate in CANDIDATES:
         codec = candidate.made(n, job.shapes)
         if codec is not None and (codec, candidate.collective) != (configured, how):

@@ -53,16 +53,18 @@ class Gossip:
     def work(self, world: ClusterModel, codec: Codec, n: int) -> Work:
         """Return the busiest rank's mean messages, bytes and kernel time per round, for ``n`` parameters."""
         messages = self.messages(world.ranks, world.per_node)
+        # The buffers that the busiest rank sends in a mean round, and those that leave the busiest node.
         sent, sent_off_node = (
             self.buffers * fmean(_most_models_sent(round_messages, together) for round_messages in messages)
             for together in (1, world.per_node)
         )
         kernel = world.kernels[codec.name]
-        hosted = -(-self._present // world.ranks)
+        # Each party on a rank encodes its buffers once, and decodes those of its `degree` neighbours.
+        hosted = -(-self._present // world.ranks)  # rounded up
         degree = fmean(edges.shape[1] for edges in self._edges) / self._present
         computing = self.buffers * hosted * (kernel.encode + degree * kernel.decode) * n
         return Work(
-            min(sent, 1),
+            min(sent, 1),  # The messages to all neighbours leave together, so their latency counts once.
             sent * codec.nbytes(n),
             computing,
             handled=sent,
@@ -81,6 +83,7 @@ class Gossip:
 
     @property
     def _present(self) -> int:
+        """The number of parties in a round, taken from the first one."""
         return len(self.cohort(0))
 
     @cached_property
@@ -92,7 +95,10 @@ class Gossip:
 
 
 def _most_models_sent(messages: Int64Array, together: int) -> int:
-    """Return the most ``messages`` of :func:`models_sent` that leave ``together`` consecutive ranks."""
+    """Return the most messages that leave any one group of ``together`` consecutive ranks.
+
+    ``messages`` (2, count) holds the sending and the receiving ranks. A group is one rank, or one node.
+    """
     sender, receiver = messages // together
     return int(np.bincount(sender[sender != receiver], minlength=1).max())
 

@@ -83,7 +83,7 @@ class Workload:
         """Return the local work of a round on ``ranks`` ranks."""
         if self.loads is not None:
             return self.loads.on(ranks)
-        parties = -(-self.cohort // ranks)
+        parties = -(-self.cohort // ranks)  # on the busiest rank: rounded up
         return Load(parties * self.steps, self.cohort * self.steps, parties)
 
     def on(self, machine: Machine, ranks: int, nodes: int) -> ClusterModel:
@@ -111,6 +111,7 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
     names: tuple[str, ...] = ()
     loaded = None
     model = None
+    # The data are needed to build the model, and to count the steps of an epoch.
     if parameters is None or training.steps is None:
         config, loaded = read_divided(config)
         dataset = as_dataset(loaded)
@@ -179,6 +180,8 @@ def _loads(
     config: Config, sizes: Int64Array, made: Dataset | LocalData | None, model: FlatModel | None
 ) -> RankLoads:
     """Return the ranks' loads under the rule that a run would choose, as far as data and model are known."""
+    # The reason why parties must train on their home ranks, if any: first from the configuration, and then
+    # from the data and the model.
     obstacle = why_parties_stay(config)
     named = made.named if isinstance(made, LocalData) else None
     if obstacle is None and made is not None:
@@ -216,7 +219,7 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
         return None
     try:
         codec: Codec = section.make(CODECS, (n,), seed=0, shapes=tuple(shapes))
-        codec.nbytes(n)
+        codec.nbytes(n)  # raises CodecError if the codec cannot encode n elements
     except CodecError as error:
         raise ConfigError(f"exchange.codec: {error}") from error
     return codec
@@ -235,6 +238,8 @@ def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip |
         )
     schedule = make_schedule(config, solo(), (range(config.parties),), names)
     assert schedule is not None
+    # A party sends its model, and any further vectors of the strategy. For a model of 2 elements, those are
+    # the entries that are longer than a scalar.
     buffers = 1 + sum(length > 1 for length in strategy.travels(2).values())
     barrier = barrier_reason(config)
     intervals = (config.evaluate.every, config.checkpoint.every)

@@ -56,6 +56,7 @@ class RankLoads:
             steps = local.total(counts, cohort).astype(np.float64)
             if training.step_size is None:  # A full batch takes time in proportion to its samples.
                 steps *= counts / sizes.mean()
+            # The rank of each party in the cohort: dealt out by cost if parties may move, and else its home.
             if homes is None:
                 rank_of = divide(round_costs(local, counts, cohort), max(1, min(trainers, len(cohort))))
             else:
@@ -71,8 +72,10 @@ class RankLoads:
         return f"parties train on their home ranks ({self.obstacle})"
 
     def _homes(self, ranks: int) -> Int64Array:
+        """Return each party's home rank."""
         homes = np.zeros_like(self.sizes)
-        for rank, hosted in enumerate(place(self.sizes if self.placed_by_size else homes + 1, ranks)):
+        weights = self.sizes if self.placed_by_size else homes + 1  # Unknown sizes all count as 1.
+        for rank, hosted in enumerate(place(weights, ranks)):
             homes[list(hosted)] = rank
         return homes
 

@@ -94,13 +94,14 @@ class Machine(Section):
 
     def world(self, ranks: int, nodes: int, levels: int = 1) -> ClusterModel:
         """Return the cost model of ``ranks`` ranks spread evenly over ``nodes`` of these nodes."""
-        per_node = -(-ranks // nodes)
+        per_node = -(-ranks // nodes)  # rounded up
         return ClusterModel(
             ranks,
             self.between.link,
             {name: speed.kernel for name, speed in self.kernels.items()},
             per_node=per_node,
             near=self.within.link,
+            # The factor by which computing slows down if a node has more ranks than places.
             crowding=max(1.0, per_node / (self.places or per_node)),
             levels=levels,
             message=self.message.value,
@@ -155,6 +156,7 @@ def average_machines(machines: Sequence[Machine]) -> Machine:
     first = machines[0]
 
     def mean(speeds: Sequence[LinkSpeed | KernelSpeed]) -> LinkSpeed | KernelSpeed:
+        """Average speeds of one type, field by field."""
         numbers = {key: [getattr(speed, key) for speed in speeds] for key in type(speeds[0]).model_fields}
         return type(speeds[0])(**{key: Estimate.joined(several) for key, several in numbers.items()})
 

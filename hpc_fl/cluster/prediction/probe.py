@@ -52,6 +52,7 @@ _PARTIES: Final = 3
 _STEPS: Final = 10
 """The number of parties (``_PARTIES``), and of steps of each, that are trained to time a local step."""
 _DRAWS: Final = 200
+"""The number of bootstrap samples."""
 
 
 def estimate(samples: Sequence[float], *, best: Callable[[Sequence[float]], float] = min) -> Estimate:
@@ -109,6 +110,8 @@ def measure_machine(
 def measure_links(transport: Transport) -> Machine:
     """Return :func:`measure_machine` without the kernels, which take most of its time (collective)."""
     hosts = host_names(transport)
+    # `near` has the ranks of this host, and `far` those with the same local rank on all hosts. Only the
+    # hosts' first ranks time the link between nodes.
     with closing(transport.split(hosts.index(hosts[transport.rank]))) as near:
         within = _link(transport, near, ASSUMED.within)
         with closing(transport.split(near.rank)) as far:
@@ -152,6 +155,8 @@ def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]
         )
         for name in timings[0]
     }
+
+    # Scale the speeds by the slowdown that a whole reduction shows against the cost model.
     here = replace(world, kernels={name: speed.kernel for name, speed in speeds.items()})
     for codec in _REDUCED_CODECS:
         if slowdown := _slowdown_in_reduction(transport, here, codec):
@@ -184,8 +189,8 @@ def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Cod
         transport.barrier()
         with spans("communicate"):
             reducer.allreduce(buffer)
-        encoding = clock.read()[0]
-        spans.take()
+        encoding = clock.read()[0]  # The clock gives (seconds of encoding, seconds in the transport).
+        spans.take()  # resets the spans for the next call
         computing.append(max_over_ranks(transport, encoding))
     reducer.close()
     return estimate([max(1.0, seconds / (world.crowding * work.computing)) for seconds in computing[1:]])
@@ -205,7 +210,7 @@ def measure_step(transport: Transport, config: Config, crowding: float) -> Estim
     received = context.model.values.clone()
     gpus = [device for device in context.model.devices if device.type == "cuda"]
     step_seconds: list[float] = []
-    for _ in range(1 + _TIMES):
+    for _ in range(1 + _TIMES):  # The first pass is a warm-up, and does not count.
         start = time.perf_counter()
         steps = sum(int(trained.steps.sum()) for trained in context.executor.train(parties, received, 0))
         for gpu in gpus:  # local steps only queue their work

@@ -62,6 +62,8 @@ class RoundClock:
         else:
             result = function(*arguments, **keywords)
             self._has_background_exchange |= exchange.is_open
+
+        # Later calls on the result must be timed too. These two types are named tuples of functions.
         if isinstance(result, Persistent | RepeatedAllreduce):
             return type(result)(*(partial(self.call, method) for method in result))
         is_request_or_group = hasattr(result, "wait") or hasattr(result, "isend")

@@ -119,21 +119,26 @@ def simulate(
     begin = np.zeros(ranks)
     ends = list[float]()
     for round_index, seconds in enumerate(busy_seconds):
+        # `begin` is the time at which each rank starts this round.
         # Nobody waits for a dead rank once its death is known.
         ready = np.where(begin + seconds < death_times, begin + seconds, death_times + scenario.notice)
+        # A row of `members` is one exchange: a single one of all ranks, or under gossip one for each rank.
+        # It starts when its last member is ready.
         members = np.arange(ranks)[None] if waits is None else waits.members(round_index, ranks)
         link_seconds = round_.exchange * link_slowdown[members]
         begin = _exchange_end_times(
             ready[members].max(1), death_times[members], link_seconds, scenario.notice
         )
         ends.append(float(begin[np.isfinite(begin)].max(initial=0.0)))
+        # Where all ranks meet, the survivors start the next round together.
         if waits is not None and any((round_index + 1) % every == 0 for every in waits.meets_every):
             begin = np.where(np.isfinite(begin), ends[-1], begin)
 
-    ends = [end for end in ends if end]
+    ends = [end for end in ends if end]  # A round in which all ranks are dead has the end 0.
     total = ends[-1] if ends else 0.0
     survives = death_times > total
     working = float(busy_seconds[:, survives].sum()) / max(1, int(survives.sum()))
+    # A survivor waits whenever it neither computes nor exchanges.
     waited = 1 - (working + round_.exchange * len(ends)) / total if total else 0.0
     return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(survives.sum()))
 
@@ -147,6 +152,7 @@ def _exchange_end_times(start: _Floats, deaths: _Floats, seconds: _Floats, notic
     while True:
         alive = start[:, None] < deaths
         end: _Floats = start + np.where(alive, seconds, 0.0).max(1)
+        # The time of the last death during each exchange, or minus infinity if no member dies.
         died = np.where(alive & (deaths <= end[:, None]), deaths, -math.inf).max(1)
         if not np.isfinite(died).any():
             return np.where(alive.any(1), end, math.inf)

@@ -57,6 +57,7 @@ class AllocationRequest:
             )
         self._check_time(candidates)
 
+        # Without --partition, Slurm normally takes the default one. If only another would fit, just warn.
         default = next((nodes.partition for nodes in cluster if nodes.is_default), None)
         if default and script_chooses and not self.partition:
             try:
@@ -109,7 +110,8 @@ def resolve_request(
     resources: dict[str, Any] = {}
     for field in fields(AllocationRequest):
         key = field.name.replace("_", "-")
-        if (value := options.pop(key, False)) is False:
+        value = options.pop(key, False)
+        if value is False:  # The option is absent, or switched off.
             continue
         if isinstance(field.default, int) and not str(value).isdecimal():
             with_type = ", or a type and a number as in a100:4" if key == "gpus-per-node" else ""

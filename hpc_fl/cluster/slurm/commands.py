@@ -111,6 +111,7 @@ def cluster() -> list[NodeGroup]:
 
 
 def _nodes(lines: Iterable[str]) -> Iterator[NodeGroup]:
+    """Parse the lines of sinfo. ``marked`` is the partition's name, with a star for the default one."""
     for line in lines:
         partition, marked, count, cpus, gres, limit = line.split("|")
         gpus = sum(map(int, _GPUS.findall(gres)))
@@ -162,6 +163,7 @@ def batch_jobs_in(folder: Path) -> set[str]:
     done = run_slurm_command("squeue", "--all", "--noheader", "--me", "--states=all", columns)
     if done.returncode:
         raise HpcFlError(f"cannot list Slurm's jobs: {command_message(done)}")
+    # Keep batch jobs (a nonzero flag), and of a heterogeneous job only the first component.
     rows = re.findall(r"^[1-9]\d*\|(?:0|N/A)\|(\d+)\|(.+)$", done.stdout, re.MULTILINE)
     return {number for number, work_dir in rows if Path(work_dir).resolve() == folder.resolve()}
 
@@ -191,13 +193,15 @@ def endings(number: str) -> list[tuple[str, int]]:
         HpcFlError: If neither Slurm's controller nor its accounting knows the job.
     """
     records = "\n".join(_records(number))
+    # Each entry is (state, exit code, signal).
     reported = re.findall(r"\bJobState=(\w+).*?\sExitCode=(\d+):(\d+)", records, re.DOTALL)
     if (not reported or "ArrayJobId=" in records) and shutil.which("sacct"):
         # The controller forgets an array's early tasks while the later ones still run.
         options = "--allocations", "--noheader", "--parsable2", "--format=State,ExitCode"
         accounted = run_slurm_command("sacct", f"--jobs={number}", *options).stdout
         reported += re.findall(r"^(\w+).*\|(\d+):(\d+)$", accounted, re.MULTILINE)
-    if not (finished := [ending for ending in reported if ending[0] in _FINAL_STATES]):
+    finished = [ending for ending in reported if ending[0] in _FINAL_STATES]
+    if not finished:
         raise HpcFlError(
             f"job {number} has ended, but Slurm no longer knows its exit code; see hpc-fl status {number}"
         )

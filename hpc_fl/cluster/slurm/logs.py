@@ -33,7 +33,7 @@ class _Tail:
                 offset = self._offsets.get(path, 0)
                 # A requeued job without --open-mode=append truncates its file.
                 file.seek(offset if offset <= path.stat().st_size else 0)
-                text = b"".join(deque(file, lines))
+                text = b"".join(deque(file, lines))  # A bounded deque keeps only the last lines.
                 self._offsets[path] = file.tell()
                 if text and len(files) > 1 and path != self._current:
                     print(f"\n==> {path} <==", flush=True)
@@ -67,8 +67,11 @@ def follow_output(job: BatchJob, lines: int) -> int:
     while active := _active_tasks(job.number):
         reason = active[0].reason if all(task.state == "PENDING" for task in active) else ""
         if reason and reason != announced:
+            # squeue writes "None" if a job has no reason to wait yet.
             _say(f"job {job.number} is pending ({reason}); waiting for it".replace(" (None)", ""))
         announced = reason
+
+        # Each pause between two questions to Slurm is one read of the files longer, up to a limit.
         reads = min(reads + 1, _MOST_READS)
         outputs = job.outputs()
         for _ in range(reads):
@@ -76,13 +79,14 @@ def follow_output(job: BatchJob, lines: int) -> int:
             tail.print_new(outputs)
     tail.print_new(job.outputs())
 
-    endings = slurm.endings(job.number)
+    endings = slurm.endings(job.number)  # (state, exit code) of each task
     state, code = next((ending for ending in endings if ending[1] != EXIT_OK), endings[0])
     _say(f"job {job.number} has ended: {state}, exit code {code}")
     return code
 
 
 def _active_tasks(number: str) -> list[slurm.SlurmJob]:
+    """Return the job's active tasks, and retry while Slurm does not answer. The last failure is raised."""
     for _ in range(_MOST_FAILURES):
         try:
             return slurm.active_tasks(number)

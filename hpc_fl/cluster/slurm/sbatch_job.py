@@ -52,6 +52,7 @@ class SbatchJob:
         return any(map(self._includes, jobs)) or bool(self.outputs() or self.runs())
 
     def _includes(self, number: str) -> bool:
+        """Return whether the id ``number`` is this job, or a task of this array."""
         return self.number in (number, number.partition("_")[0])
 
 
@@ -67,6 +68,7 @@ def writer_of(folder: Path, runs: Path) -> SbatchJob | None:
         for task, run in SbatchJob(number, runs).runs().items():
             if run.resolve() == folder.resolve():
                 return SbatchJob(task, runs)
+    # No job from here names the folder, but a template's folder has the job's id in its name.
     kind, _, number = folder.name.partition("-")
     return SbatchJob(number, folder.parent) if kind in _TEMPLATE_FOLDERS and number.isdecimal() else None
 
@@ -77,6 +79,7 @@ def _default_outputs() -> dict[str, Path]:
 
 
 def _announced_run(output: Path) -> dict[str, Path]:
+    """Return the run's folder that job.sh has announced in an output file, by job or task id."""
     with output.open(errors="replace") as lines:
         matches = map(_ANNOUNCEMENT.match, islice(lines, _ANNOUNCED_WITHIN))
         return {match[1]: Path(match[2]) for match in matches if match}

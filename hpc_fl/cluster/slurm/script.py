@@ -53,7 +53,7 @@ def render(
     # A bash array makes the glob expand, and $run_dir is its first element.
     run_dir = quoted_folder if array is None else f'({quoted_folder}/"$SLURM_ARRAY_TASK_ID"-*)'
     options = {"no-kill": elastic, **_options(request, site, name, folder, array)}
-    if doctor:
+    if doctor:  # A check has no round to finish, and nothing to resume.
         options |= {"signal": None, "requeue": None}
     arguments = (" --elastic" if elastic else "") + (f" --spares {spares}" if spares else "")
 
@@ -64,14 +64,18 @@ def render(
         "",
         *(f"module load {shlex.quote(module)}" for module in site.modules),
         *site.prolog,
+        # The job appends its id to the folder's list when it starts and when it ends.
         f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{quoted_folder}/{JOB_ID_FILE}; }}',
         "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
+        # From here on: the variables that job.sh reads.
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
-        *([f"launcher=({site.launcher})"] if site.launcher and not elastic else []),
-        *(["doctor=yes"] if doctor else []),
-        f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"{arguments}',
     ]
+    if site.launcher and not elastic:
+        lines.append(f"launcher=({site.launcher})")
+    if doctor:
+        lines.append("doctor=yes")
+    lines.append(f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"{arguments}')
     return "\n".join(lines) + "\n"
 
 
@@ -82,7 +86,8 @@ def _options(
     time_limit = parse_time_limit(request.time or "0") or math.inf
     notice = int(min(_NOTICE, time_limit / 4))
     # Each array task gets its own output file (%A_%a). A literal percent sign in the path is doubled.
-    output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{'%j' if array is None else '%A_%a'}.out"
+    job_pattern = "%j" if array is None else "%A_%a"
+    output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{job_pattern}.out"
     return {
         "job-name": name,
         "nodes": request.nodes,

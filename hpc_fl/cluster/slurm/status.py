@@ -44,11 +44,13 @@ def _rows(
             yield _current_job(batch, number, folder, jobs), folder
         return
     listed = {job.number for job in jobs.values() if batch.number in (job.number, job.submitted_as)}
+    # Sorting by length first puts task 12_9 before 12_10.
     for number in sorted(listed | runs.keys(), key=lambda task: (len(task), task)) or [batch.number]:
         yield jobs.get(number) or _forgotten(number), runs.get(number)
 
 
 def _forgotten(number: str) -> slurm.SlurmJob:
+    """Return a placeholder for a job that Slurm no longer lists."""
     return slurm.SlurmJob(number, state="ended", reason="", elapsed="", nodes="", script=Path())
 
 
@@ -72,7 +74,8 @@ def is_training(runs: Mapping[str, Path], job: slurm.SlurmJob) -> bool:
 def progress_of(folder: Path) -> tuple[str, str]:
     """Return a run's rounds, as "3 of 8", and its latest score. Each is "" if the folder has none."""
     run = RunDir(folder)
-    if (settings := next(filter(Path.exists, (folder / SETTINGS, run.config)), None)) is None:
+    settings = next(filter(Path.exists, (folder / SETTINGS, run.config)), None)
+    if settings is None:
         return "", ""
     latest = _latest_metrics(run.metrics)
     rounds = read_yaml(settings)["rounds"]

@@ -80,6 +80,7 @@ class Submission:
         """Return the selected runs' folders by job or task id."""
         if (self.folder / SETTINGS).exists():
             return {self.number: self.folder}
+        # A sweep has a subfolder for each task, whose name starts with the task's number.
         tasks = {
             path.parent.name.partition("-")[0]: path.parent for path in self.folder.glob(f"*/{SETTINGS}")
         }
@@ -146,12 +147,13 @@ def find(target: str | None, runs: Path) -> BatchJob:
     if target is None:
         return _newest(known_submissions, runs, jobs)
 
+    # Try the target as a submission's folder, a sweep task's folder, a job id, and an sbatch job's folder.
     folder = Path(target)
     task = folder.name.partition("-")[0]
     for candidate in (Submission(folder), Submission(folder.parent, task=task)):
         if candidate.id_file.exists():
             return candidate.current(jobs)
-    if id_match := _NUMBER.fullmatch(target):
+    if id_match := _NUMBER.fullmatch(target):  # The groups are the job's id and the task's index, if any.
         for submission in known_submissions:
             if id_match[1] in submission.numbers(jobs):
                 return Submission(submission.folder, id_match[1], id_match[2])
@@ -166,7 +168,9 @@ def find(target: str | None, runs: Path) -> BatchJob:
 
 
 def _newest(known: Sequence[Submission], runs: Path, jobs: Mapping[str, slurm.SlurmJob]) -> BatchJob:
+    """Return the job with the highest id, among the ``known`` submissions and the user's own sbatch jobs."""
     owners = {number: submission for submission in known for number in submission.numbers(jobs)}
-    if (newest := max([*owners, *submitted_here()], key=int, default=None)) is None:
+    newest = max([*owners, *submitted_here()], key=int, default=None)
+    if newest is None:
         raise ConfigError("nothing was submitted from here: give a job id or the run's folder")
     return owners[newest].current(jobs) if newest in owners else SbatchJob(newest, runs)

@@ -53,7 +53,7 @@ def prepare(
 
     first_config = next(iter(runs.values()))
     array: str | None = None
-    if "" not in runs:
+    if "" not in runs:  # A sweep is a job array, such as 0-9%4 for ten runs, four at a time.
         array = f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
     folder = run_dir or new_folder(first_config).path
     submission = Submission(folder.absolute())
@@ -95,6 +95,7 @@ def prepare_doctor(
 
 
 def _remove_empty(folder: Path) -> None:
+    """Remove a folder if it is empty, and then its parent if that is empty too."""
     with suppress(OSError):  # not empty
         folder.rmdir()
         folder.parent.rmdir()
@@ -128,7 +129,7 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
                 file.unlink()
                 _remove_empty(file.parent)
         reason = slurm.command_message(done)
-        if "requeu" in f"{done.stderr}{done.stdout}".lower():
+        if "requeu" in f"{done.stderr}{done.stdout}".lower():  # "requeue" or "requeuing"
             reason += ". Add --sbatch no-requeue, and continue a stopped run with --run-dir RUN --resume."
         raise ConfigError(f"Slurm would not take this job: {reason}")
 

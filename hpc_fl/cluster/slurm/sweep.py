@@ -56,6 +56,7 @@ def read_sweep(text: str) -> Sweep:
         raise ConfigError(f"--array: got {text!r} ({error}); {_EXAMPLE}") from error
     limits = [match[1] for word in words if (match := _AT_ONCE.fullmatch(word))]
     axes = dict(_parse_axis(word) for word in words if not _AT_ONCE.fullmatch(word))
+    # A repeated key leaves fewer axes than words.
     if not axes or len(axes) + len(limits) != len(words) or len(limits) > 1:
         raise ConfigError(f"--array: got {text!r}; {_EXAMPLE}, each key once")
     _require_few_runs(math.prod(map(len, axes.values())))
@@ -77,6 +78,7 @@ def _require_few_runs(runs: int) -> None:
 
 
 def _parse_axis(word: str) -> tuple[str, list[Any]]:
+    """Parse ``key=a,b,c`` or ``key=first..last`` into the key and its values."""
     key, sign, text = word.partition("=")
     if not (key and sign and text):
         raise ConfigError(f"--array: got {word!r}; {_EXAMPLE}")
