@@ -71,6 +71,7 @@ class OneBitLamb(Moments):
             # so it must run before u is written there.
             growth = None if in_warmup else self._growth()
             direction = torch.div(self.momentum, self.denominator, out=self.model.grads)
+            # Correct the bias of the momentum. Column 0 of the ages counts each parameter's steps.
             for part, age in self._by_age(direction, column=0):
                 part.div_(1 - self.betas[0] ** (age + 1))
 

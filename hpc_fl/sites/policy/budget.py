@@ -28,7 +28,8 @@ class SiteBudget:
         self._ledger = ledger
         self._record = record
         self._next = record.guard
-        # A party that trains in the background can finish one update and begin another within a round.
+        # The rounds of local training to charge in advance. An update holds all the rounds since the party's
+        # last send, and a party that trains in the background can finish one and begin another in a round.
         self._updates = config.sends_apart["push"] * (2 if config.in_real_time else 1)
         noise = config.exchange.noise
         # The receivers see the message of a site with local noise, and know whether it was in the cohort. So

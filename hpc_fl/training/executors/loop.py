@@ -123,7 +123,7 @@ class LoopExecutor:
         steps = range(int(plan.steps[0]))[self.part]
         optimizer_state = dict(self.optimizers.get(party_id, {}))
         keeps_optimizer = work.keep_optimizer and plan.steps[0]
-        if keeps_optimizer:  # Only the rollback may hold the earlier tensors while the party trains.
+        if keeps_optimizer:  # Drop this reference, so that the stepper can free the earlier tensors.
             self.optimizers[party_id] = {}
         stepper = LocalStepper(model, work, party_id, received, round_, hook, optimizer_state, steps.start)
 

@@ -1,4 +1,9 @@
-"""The kinds of message that training sends: updates, their weights, and the protocols that protect them."""
+"""The kinds of message that training sends: updates, their weights, and the protocols that protect them.
+
+Each kind gives its name in the audit log, what it contains, and what its receivers learn under secure
+aggregation. Secure aggregation sends a ``confidential`` kind only masked or encrypted. An ``update`` kind
+carries a round's model updates, so the audit log says whether it had privacy noise.
+"""
 
 from typing import Final
 
