@@ -19,7 +19,6 @@ comm/guard.py
 comm/launch/site/sitecustomize.py
 comm/launchers.py
 comm/stalls.py
-comm/torch/mesh.py
 comm/torch/signal_handlers.py
 core/flat/layers.py
 core/lazy.py
