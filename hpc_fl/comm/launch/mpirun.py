@@ -189,7 +189,7 @@ def mpirun_command(
     if major is not None:
         oversubscribed = (ranks or 0) > available_cores()
         defaults = _open_mpi_options(major, oversubscribed, with_ulfm)
-    if "--bind-to" in options:  # mpirun wants it once
+    if "--bind-to" in options and "--bind-to" in defaults:  # mpirun wants it once
         position = defaults.index("--bind-to")
         del defaults[position : position + 2]  # our own option and its value
     executable = mpirun if major else _signalable(mpirun)

@@ -77,6 +77,7 @@ def test_our_launcher_starts_intels_mpiexec(install, tmp_path, monkeypatch):
     install("mpiexec", "")
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     assert mpirun_command(2, ["true"])[0] == str(tmp_path / "mpiexec")
+    assert mpirun_command(2, ["true"], options=["--bind-to", "core"])[-3:] == ["--bind-to", "core", "true"]
 
 
 def test_slurms_warning_reaches_intels_launcher(install, tmp_path):
