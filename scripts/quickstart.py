@@ -93,22 +93,26 @@ def train_in_separate_jobs(runs: dict[str, list[str]], folder: Path, options: li
 
 def compare(runs: dict[str, list[str]], folder: Path) -> None:
     """Print the table of the finished runs, and write their plot."""
-    groups = read_groups([folder / name for name in runs])
-    print(
-        "\n" + ROW.format("exchange", "codec", "accuracy", "own models", "sent in training", "in evaluation")
-    )
+    header = ROW.format("exchange", "codec", "accuracy", "own models", "sent in training", "in evaluation")
+    print(f"\n{header}")
+    groups = []
+    curve_names = []
     for name, settings in runs.items():
         (group,) = read_groups([folder / name])
         exchange, codec = labels(settings)
         scores = (group.values(key)[0] for key in ("accuracy", "model_accuracy"))
+        percentages = ("-" if isnan(score) else f"{score:.1%}" for score in scores)
         sent = (format_bytes(group.values(key)[0]) for key in ("training_bytes", "evaluation_bytes"))
-        print(ROW.format(exchange, codec, *("-" if isnan(one) else f"{one:.1%}" for one in scores), *sent))
+        print(ROW.format(exchange, codec, *percentages, *sent))
+        groups.append(group)
+        curve_names.append(f"{exchange}, {codec}")
+
     print("\nGossip's accuracy is that of the mean of the parties' own models.")
     if any(group.runs[0].totals.simulated for group in groups):
         print("One rank sends nothing. The bytes are what the parties would send from a rank each.")
     if any("encodes nothing" in str(group.runs[0].started["facts"]["codec"]) for group in groups):
         print("Allreduce compresses only between ranks, so its rows are dense here. Use -n 2 or more.")
-    draw(groups, folder / "compare.png")
+    draw(groups, folder / "compare.png", curve_names)
     print(f"plot: {folder / 'compare.png'}\nreports: {folder / '*' / 'report.html'}")
 
 

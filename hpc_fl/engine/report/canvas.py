@@ -22,7 +22,7 @@ try:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.backends.backend_svg import FigureCanvasSVG
     from matplotlib.figure import Figure as Figure  # noqa: PLC0414
-    from matplotlib.ticker import MaxNLocator
+    from matplotlib.ticker import MaxNLocator, StrMethodFormatter
 except ImportError as error:
     raise HpcFlError('plots need the package matplotlib: pip install "hpc_fl[report]"') from error
 
@@ -88,6 +88,12 @@ def grid(
 def integer_ticks(axis: Axes) -> None:
     """Put the ticks of the x axis at whole numbers."""
     axis.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
+
+
+def logarithmic_x(axis: Axes) -> None:
+    """Make the x axis logarithmic, with ticks such as 0.1 and 10. Points at 0 are not drawn."""
+    axis.set_xscale("log", nonpositive="mask")
+    axis.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
 
 
 def legend(axis: Axes) -> None:

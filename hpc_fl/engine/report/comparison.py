@@ -44,6 +44,8 @@ _ANY_WIDTH: Final = 10_000
 _CELL_WIDTH: Final = 24
 _LEGEND_WIDTH: Final = 130
 """The characters of a legend's row that fit the width of a figure."""
+_LINEAR_RANGE: Final = 10
+"""The largest ratio between two runs' bytes that a linear axis shows."""
 _REQUIREMENT: Final = re.compile(r"\s*([^\s<>=]+)\s*(>=|<=|>|<)\s*(\S+)\s*")
 
 
@@ -261,10 +263,16 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
         raise ConfigError(f"--csv: {path} cannot be written ({error.strerror})") from error
 
 
-def draw(groups: Sequence[RunGroup], path: Path) -> None:
+def draw(groups: Sequence[RunGroup], path: Path, names: Sequence[str] | None = None) -> None:
     """Plot each group's accuracy against rounds, training bytes and time, and save the plot to ``path``.
 
-    A line is the mean over a group's runs, and its band spans the worst to the best run.
+    A line is the mean over a group's runs, and its band spans the worst to the best run. The axis of bytes
+    is logarithmic if one group has sent over ten times as much as another.
+
+    Args:
+        groups: The runs.
+        path: The image file.
+        names: Each group's name in the legend. By default, a name lists the settings that differ.
 
     Raises:
         ConfigError: If no run has an accuracy, or the file cannot be written.
@@ -275,26 +283,32 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
         grid,
         integer_ticks,
         legend_below,
+        logarithmic_x,
         plotting,
         save_figure,
     )
     from hpc_fl.engine.report.figures import training_label
 
+    if names is None:
+        names = [group.name for group in groups]
     shown = [group for group in groups if group.curve]
+    shown_names = [name for name, group in zip(names, groups, strict=True) if group.curve]
     if not shown:
         raise ConfigError("-o: no accuracy in these runs that could be drawn")
 
     # A point of a curve is (round, accuracies, bytes, seconds), and the last one has the largest costs.
-    size, bytes_name = byte_unit(max(group.curve[-1][2] for group in shown))
+    # A point of a curve is (round, each run's accuracy, bytes, seconds).
+    total_bytes = [group.curve[-1][2] for group in shown]
+    size, bytes_name = byte_unit(max(total_bytes))
     unit, time_name = time_unit(max(group.curve[-1][3] for group in shown))
     with plotting():
         figure, [axes] = grid(1, 3, height=3.6)
         line_styles = cycle(product(("-", "--", ":", "-."), STACK))
-        for group, (line, colour) in zip(shown, line_styles, strict=False):
+        for group, name, (line, colour) in zip(shown, shown_names, line_styles, strict=False):
             rounds, accuracies, sent, seconds = zip(*group.curve, strict=True)
             estimated = any(run.estimated_rounds for run in group.runs)
             suffix = " (partly estimated)" if estimated else ""
-            label = _wrap(group.name + suffix, _LEGEND_WIDTH)
+            label = _wrap(name + suffix, _LEGEND_WIDTH)
             costs = rounds, [nbytes / size for nbytes in sent], [elapsed / unit for elapsed in seconds]
             for axis, x in zip(axes, costs, strict=True):
                 axis.fill_between(
@@ -307,6 +321,9 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
         for axis, label in zip(axes, labels, strict=True):
             axis.set(xlabel=label, ylabel="test accuracy" if axis is axes[0] else "")
         integer_ticks(axes[0])
+        # A logarithmic axis has no place for a run that has sent nothing.
+        if 0 < _LINEAR_RANGE * min(total_bytes) < max(total_bytes):
+            logarithmic_x(axes[1])
         if len(shown) > 1:
             legend_below(figure, axes[0])
         save_figure(figure, path)

@@ -204,6 +204,35 @@ def test_a_picture_is_drawn_and_another_suffix_refused(sweep: Path, tmp_path: Pa
         draw(groups, tmp_path / "x.docx")
 
 
+@pytest.fixture
+def figures(monkeypatch):
+    """The figures that would be saved."""
+    saved = []
+    monkeypatch.setattr("hpc_fl.engine.report.canvas.save_figure", lambda figure, _: saved.append(figure))
+    return saved
+
+
+@pytest.mark.parametrize(("rounds", "scale"), [(1, "linear"), (10, "linear"), (11, "log"), (300, "log")])
+def test_the_axis_of_bytes_is_logarithmic_if_runs_differ_over_tenfold(tmp_path, figures, rounds, scale):
+    leave_run(tmp_path / "long", [0.5] * rounds)
+    leave_run(tmp_path / "short", [0.5], exchange={"codec": "onebit"})
+    draw(read_groups([tmp_path]), tmp_path / "plot.png")
+    assert [axis.get_xscale() for axis in figures[0].axes] == ["linear", scale, "linear"]
+
+
+def test_a_run_that_sent_nothing_keeps_the_axis_of_bytes_linear(tmp_path, figures):
+    leave_run(tmp_path / "sends", [0.5] * 20)
+    records = leave_run(tmp_path / "silent", [0.5], exchange={"codec": "onebit"}) / "metrics.jsonl"
+    records.write_text(records.read_text().replace("100", "0"))
+    draw(read_groups([tmp_path]), tmp_path / "plot.png")
+    assert figures[0].axes[1].get_xscale() == "linear"
+
+
+def test_given_names_label_the_curves(sweep, tmp_path, figures):
+    draw(read_groups([sweep]), tmp_path / "plot.png", ["dense", "top-k"])
+    assert [text.get_text() for text in figures[0].legends[0].get_texts()] == ["dense", "top-k"]
+
+
 def test_the_table_names_the_runs_and_their_exchange(tmp_path):
     leave_run(tmp_path / "first", (0.5,))
     leave_run(tmp_path / "second", (0.5,), exchange={"topology": "ring"})
