@@ -12,13 +12,35 @@
 #   bash scripts/test.sh [FLAG] ARGS     only the tests that these pytest arguments select, e.g. tests/unit/comm -x;
 #                                        --ignore-costs among them adds the cases that CI leaves out
 #
-# Paths are relative to the checkout. Every step runs even if an earlier one failed. The exit code is pytest's, or 1
-# if another step failed. With HPC_FL_REQUIRE=all, a test that lacks a program fails instead of being skipped.
+# Paths are relative to the checkout. Every step runs even if an earlier one failed. The last line gives the verdict
+# and the number of passed tests. The exit code is pytest's, or 1 if another step failed. With HPC_FL_REQUIRE=all, a
+# test that lacks a program fails instead of being skipped.
 set -euo pipefail
 
 cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.."
 # The tests start hundreds of Python processes, each of which would otherwise compile the package again.
 unset PYTHONDONTWRITEBYTECODE
+
+# Each session of pytest appends its number of passed tests to this file; see tests/conftest.py.
+HPC_FL_PASSED_TESTS="$(mktemp)"
+export HPC_FL_PASSED_TESTS
+failed=()
+code=0
+
+# Print the verdict as the last line, and exit.
+conclude() {
+    local passed=0 count steps
+    while read -r count; do passed=$((passed + count)); done <"$HPC_FL_PASSED_TESTS"
+    rm -f -- "$HPC_FL_PASSED_TESTS"
+    ((code == 0)) || failed+=(pytest)
+    if ((${#failed[@]})); then
+        printf -v steps '%s, ' "${failed[@]}"
+        printf '== FAILED: %s (%d tests passed)\n' "${steps%, }" "$passed"
+        exit "$((code ? code : 1))"
+    fi
+    printf '== PASSED: %d tests\n' "$passed"
+    exit 0
+}
 
 if [[ "${1:-}" == --null-cuda ]]; then
     shift
@@ -26,10 +48,11 @@ if [[ "${1:-}" == --null-cuda ]]; then
     export PATH="$PWD/.venv/bin:$PATH"
     null="${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/null_cuda"
     bash tests/null_cuda/install.sh "$null"
-    (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m null_cuda.step_cost || missed=1
+    (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m null_cuda.step_cost ||
+        failed+=("a step's cost")
     OMP_NUM_THREADS=1 bash tests/null_cuda/run.sh "$null" python -m pytest --ignore-costs -n auto --dist worksteal \
-        "${@:-tests/gpu}"
-    exit "${missed:-0}"
+        "${@:-tests/gpu}" || code=$?
+    conclude
 fi
 
 all=true
@@ -49,9 +72,6 @@ esac
 # tests/gpu/conftest.py writes into this file why it has skipped its tests.
 HPC_FL_NO_DEVICES_NOTE="$(mktemp)"
 export HPC_FL_NO_DEVICES_NOTE
-
-failed=()
-code=0
 
 check() {
     printf '== %s\n' "$*"
@@ -164,8 +184,4 @@ if [[ -s "$HPC_FL_NO_DEVICES_NOTE" ]]; then
         '   - on the stand-in GPUs: install a CPU-only torch as tests/standin/README.md says, and repeat this command'
 fi
 rm -f -- "$HPC_FL_NO_DEVICES_NOTE"
-if ((${#failed[@]})); then
-    printf '== failed: %s\n' "${failed[@]}"
-    code=$((code ? code : 1))
-fi
-exit "$code"
+conclude

@@ -49,6 +49,9 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 # transformers otherwise downloads optional kernels for a pretrained model as soon as it sees a GPU.
 os.environ.setdefault("USE_HUB_KERNELS", "NO")
 
+# scripts/test.sh adds up the passed tests in this file. A pytest that a test starts must not count too.
+_PASSED_TESTS = os.environ.pop("HPC_FL_PASSED_TESTS", None)
+
 # A busy machine is no failure; tests that could hang have limits of their own.
 hypothesis.settings.register_profile("hpc_fl", deadline=None, max_examples=100 if grids.FULL else 40)
 hypothesis.settings.load_profile("hpc_fl")
@@ -64,6 +67,12 @@ def pytest_addoption(parser):
 def pytest_report_header(config):
     by_cost = not (grids.FULL or config.getoption("ignore_costs"))
     return ["cases: the costly ones are deselected; --ignore-costs runs them"] * by_cost
+
+
+def pytest_terminal_summary(terminalreporter):
+    if _PASSED_TESTS is not None:
+        with Path(_PASSED_TESTS).open("a") as file:
+            print(len(terminalreporter.stats.get("passed", [])), file=file)
 
 
 def pytest_configure(config):

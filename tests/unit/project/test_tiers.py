@@ -1,7 +1,9 @@
 """scripts/test.sh has a quick tier that changes nothing on the machine, and a full tier that CI runs."""
 
+import os
 import shutil
 import subprocess
+import sys
 import tomllib
 
 import pytest
@@ -11,6 +13,7 @@ from support.jobs import ROOT
 INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
 RECORDER = """#!/bin/sh
 echo "$(basename "$0") $*" >> "{log}"
+case "$*" in *pytest*) echo 7 >> "$HPC_FL_PASSED_TESTS"; esac
 case "$*" in *tests/gpu*) printf %s "${{NO_DEVICES:-}}" > "$HPC_FL_NO_DEVICES_NOTE"; esac
 case "$*${{HPC_FL_FULL_GRIDS:+ full grids}}" in *"${{FAIL:-nothing}}"*) exit 3; esac
 """
@@ -63,8 +66,32 @@ def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(ru
 def test_the_last_lines_say_why_the_device_tests_were_skipped_and_how_to_run_them(run_script):
     done, _ = run_script("scripts/test.sh", NO_DEVICES="needs a CPU-only torch")
     assert done.returncode == 0, done.stderr
-    last = done.stdout.rpartition("== ")[2]
-    assert all(text in last for text in ("skipped", "needs a CPU-only torch", "--null-cuda", "stand-in"))
+    *_, note, _verdict = done.stdout.split("== ")
+    assert all(text in note for text in ("skipped", "needs a CPU-only torch", "--null-cuda", "stand-in"))
+
+
+@pytest.mark.parametrize(
+    ("failing", "verdict"),
+    [
+        ("nothing", "PASSED: 21 tests"),
+        ("tests/gpu", "FAILED: pytest (21 tests passed)"),
+        ("ruff", "FAILED: ruff check ., ruff format --check . (21 tests passed)"),
+    ],
+)
+def test_the_last_line_has_the_verdict_and_the_passed_tests_of_all_sessions(run_script, failing, verdict):
+    done, _ = run_script("scripts/test.sh", FAIL=failing, NO_DEVICES="needs a CPU-only torch")
+    assert done.stdout.splitlines()[-1] == f"== {verdict}"
+    assert (done.returncode == 0) == verdict.startswith("PASSED")
+
+
+def test_a_session_of_pytest_appends_its_number_of_passed_tests(tmp_path):
+    (counts := tmp_path / "counts").write_text("5\n")
+    cheap_test = f"{__file__}::{test_the_top_of_the_tests_has_no_helper_modules.__name__}"
+    subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", cheap_test],
+        env=os.environ | {"HPC_FL_PASSED_TESTS": str(counts)}, cwd=ROOT, check=True, timeout=300,
+    )  # fmt: skip
+    assert counts.read_text() == "5\n1\n"
 
 
 @pytest.mark.parametrize(("selection", "left"), [((), "{}\n"), (("tests/simt",), "earlier")])
