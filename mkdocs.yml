@@ -44,6 +44,7 @@ plugins:
 
 nav:
   - Home: index.md
+  - Install: install.md
   - Tutorial: tutorial.md
   - Speed up a script:
       - scripts/README.md
@@ -121,6 +122,10 @@ nav:
       - glossary.md
       - reference/configuration.md
       - reference/compatibility.md
+      - reference/models-and-data.md
+      - reference/training.md
+      - reference/scripts.md
+      - reference/clusters.md
       - reference/troubleshooting.md
       - reference/cli.md
       - API:

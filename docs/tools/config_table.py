@@ -23,6 +23,7 @@ from pydantic import BaseModel, Tag
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.specs import SPECS, RotatedOneBitSpec, Spec
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS
@@ -176,6 +177,13 @@ def _default_of(field: FieldInfo) -> str:
     return f"`{json.dumps(default)}`"
 
 
+def _gossip_methods(codec: Spec) -> str:
+    methods = list(codec.mixed_by)
+    if "choco" in methods:  # Lookahead builds on CHOCO, so the specifications do not list it.
+        methods.insert(methods.index("choco") + 1, "lookahead")
+    return ", ".join(f"`{method}`" for method in methods) or "none"
+
+
 _OPTIONS: Final = {"ratio": 0.01, "eps": 1.0}
 """For codecs that cannot do without."""
 _FACTS: Final[dict[str, Callable[[Spec], str]]] = {
@@ -185,7 +193,7 @@ _FACTS: Final[dict[str, Callable[[Spec], str]]] = {
     "unbiased": lambda codec: "yes" if codec.unbiased else "no",
     "error feedback": lambda codec: "on" if codec.needs_feedback else "off",
     "collective": lambda codec: f"`{codec.carried_by[0]}`",
-    "gossip": lambda codec: ", ".join(f"`{method}`" for method in codec.mixed_by) or "none",
+    "gossip": _gossip_methods,
 }
 
 
@@ -198,9 +206,14 @@ def _of_codecs(match: re.Match[str]) -> str:
     kinds = {f"`{name}`": kind for name, kind in SPECS.items()}
     if "id" in facts:  # This form has no name of its own, but its payloads have an id.
         kinds["`onebit`, rotated"] = RotatedOneBitSpec
+    codecs = {}
     for name, kind in kinds.items():
         known = {option.name for option in dataclasses.fields(kind)}
-        codec = kind(**{key: value for key, value in _OPTIONS.items() if key in known})
+        codecs[name] = kind(**{key: value for key, value in _OPTIONS.items() if key in known})
+    if "gossip" in facts:  # With its rounding, qsgd has other defaults.
+        options = spelled_out()
+        codecs[f"`{FOUR_BITS}`"] = SPECS[options.pop("name")](**options)
+    for name, codec in codecs.items():
         cells = [name, *(_FACTS[fact](codec) for fact in facts), last.get(name, "")]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join((f"<!-- codecs: {match[1]} -->", *rows, "<!-- end -->"))

@@ -41,12 +41,20 @@ def last_round(folder):
 
 def test_the_tutorials_model_learns_compressed_and_split(tmp_path):
     tutorial.save_files(tmp_path, combined=False)
-    follow("Allreduce with 1-bit", tmp_path)
+    follow("A dense run", tmp_path)
+    follow("Compress the updates", tmp_path)
     follow("Gossip with 1-bit", tmp_path)
     follow("Split the model", tmp_path)
     tutorial.save_files(tmp_path, combined=True)
     follow("All together", tmp_path)
     assert last_round(tmp_path / "runs" / "split")["accuracy"] > 0.8
+    dense, fourbit, onebit = read_groups(
+        [tmp_path / "runs" / name for name in ("dense", "fourbit", "onebit")]
+    )
+    for group, saving in (fourbit, 7), (onebit, 20):
+        assert group.values("accuracy") == pytest.approx(dense.values("accuracy"), abs=0.02)
+        assert saving * group.values("training_bytes")[0] < dense.values("training_bytes")[0]
+    assert (tmp_path / "codecs.png").stat().st_size
     for name, score in ("onebit", "accuracy"), ("gossip", "model_accuracy"), ("together", "model_accuracy"):
         (group,) = read_groups([tmp_path / "runs" / name])
         last = last_round(tmp_path / "runs" / name)

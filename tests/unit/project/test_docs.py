@@ -64,10 +64,19 @@ def table_rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in row.split("|")] for row in rows]
 
 
-def readme_table(heading: str) -> list[list[str]]:
-    rows = table_rows((ROOT / "README.md").read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0])
+def section_table(page: Path, heading: str) -> list[list[str]]:
+    rows = table_rows(page.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0])
     assert rows, heading
     return rows
+
+
+def figures_without_source(claim: str, folder: Path) -> list[str]:
+    """The figures of a claim that are on none of the pages that it links to."""
+    pages = [(folder / link.partition("#")[0]).read_text() for link in _LINK.findall(claim)]
+    text = " ".join(pages).replace("*", "").replace(claim.replace("*", ""), "")
+    wording = re.sub(r"\]\(.*?\)", "", claim)
+    figures = re.findall(r"\d+(?:\.\d+)?%?(?: ± \d+\.\d+| m?s\b| to \d+ times)?", wording)
+    return [figure for figure in figures if not re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", text)]
 
 
 def config_table() -> ModuleType:
@@ -160,20 +169,22 @@ def test_no_table_cell_holds_two_figures():
     assert [(page.name, cell) for page, cell in cells if two_figures.search(cell)] == []
 
 
-def test_each_figure_of_the_readme_is_on_a_page_that_its_row_links_to():
-    figure = re.compile(r"\d+(?:\.\d+)?%?(?: ± \d+\.\d+| m?s\b)?")
-    for comparison, result, cost in readme_table("Performance"):
-        pages = [
-            (ROOT / link.partition("#")[0]).read_text() for link in _LINK.findall(comparison + result + cost)
-        ]
-        text = " ".join(pages).replace("*", "")
-        for one in figure.findall(f"{result} {cost}"):
-            assert re.search(rf"(?<![\d.]){re.escape(one)}(?!\d)", text), (comparison, one)
+def test_each_figure_of_the_readmes_results_is_on_a_page_that_it_links_to():
+    results = re.findall(r"^- .*", (ROOT / "README.md").read_text().partition("\n## ")[0], re.MULTILINE)
+    assert len(results) == 3
+    assert [figures_without_source(result, ROOT) for result in results] == [[], [], []]
+    assert figures_without_source(f"{results[1]} It is 3.14159 times as good.", ROOT) == ["3.14159"]
+
+
+def test_each_figure_of_the_best_and_worst_cases_is_on_a_page_that_its_row_links_to():
+    index = ROOT / "docs" / "benchmarks" / "README.md"
+    for row in section_table(index, "Best and worst cases"):
+        assert figures_without_source(" | ".join(row), index.parent) == [], row[0]
 
 
 def test_the_readmes_line_for_each_interface_fits_its_signature():
     names = run_block("import hpc_fl\nfrom hpc_fl.optimizers import DiLoCo, FedAvg", "readme")
-    for *_, cell in readme_table("Choose an interface"):
+    for *_, cell in section_table(ROOT / "README.md", "Choose an interface"):
         (statement,) = ast.parse(cell.strip("`")).body
         if isinstance(statement, ast.Import):
             assert run_block(cell.strip("`"), "readme")["hvd"].DistributedOptimizer
@@ -185,7 +196,9 @@ def test_the_readmes_line_for_each_interface_fits_its_signature():
 
 def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
     stops = re.findall(
-        r"^\d\. `([\w.]+)` in \[.*?\]\((.*?)\)", (ROOT / "README.md").read_text(), re.MULTILINE
+        r"^\d\. `([\w.]+)` in \[.*?\]\(\.\./(.*?)\)",
+        (ROOT / "docs/architecture.md").read_text(),
+        re.MULTILINE,
     )
     assert len(stops) == 9
     for name, path in stops:
@@ -208,13 +221,29 @@ def test_the_library_example_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (example,) = blocks(ROOT / "README.md", "python")
+    example, _ = blocks(ROOT / "README.md", "python")
     collective = blocks(ROOT / "docs" / "scripts" / "collectives.md", "python")[0]
     run_block(example, "__main__")
     assert run_block(collective, "collective")["handle"].done()
     accuracy = re.search(r"accuracy (0\.\d+), files in", capsys.readouterr().out)
     assert accuracy is not None
     assert float(accuracy[1]) > 0.8
+
+
+def test_the_readmes_further_line_selects_four_bits():
+    example, compressing_line = blocks(ROOT / "README.md", "python")
+    (settings_line,) = (line for line in example.splitlines() if line.startswith("settings = "))
+    dense = run_block(settings_line, "readme")["settings"]
+    compressed = run_block(f"{settings_line}\n{compressing_line}", "readme")["settings"]
+    assert make_config(dense).exchange.codec.name == "identity"
+    assert make_config(compressed) == make_config(dense, ["exchange.codec=fourbit"])
+
+
+def test_each_release_of_the_changelog_begins_with_what_is_new():
+    text = (ROOT / "CHANGELOG.md").read_text()
+    openings = dict(re.findall(r"^##+ (.+)\n\n(.*)", text, re.MULTILINE))
+    del openings["0.1.0"]  # Its releases have a heading each.
+    assert set(openings.values()) == {"New:"}
 
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
