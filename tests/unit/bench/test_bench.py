@@ -204,8 +204,6 @@ def test_the_cnn_is_compared_with_a_model_that_computes_the_same():
     assert built_in[:2](images).is_contiguous()
     layouts = []
     for model in (usual, built_in):
-        model[1].register_forward_hook(
-            lambda _layer, _inputs, outputs: layouts.append(outputs.is_contiguous())
-        )
+        model[1].register_forward_pre_hook(lambda _layer, inputs: layouts.append(inputs[0].is_contiguous()))
         model(images)
     assert layouts == [True, False]
