@@ -1,6 +1,6 @@
 """Allreduce of single tensors and of groups, blocking and asynchronous.
 
-Arguments, defaults and results are those of Horovod 0.28; ``docs/scripts/horovod.md`` lists the differences.
+Arguments, defaults and results are Horovod 0.28's; ``docs/reference/scripts.md`` lists the differences.
 Every rank of the process set must call these functions. An unsupported tensor or a name that is in use raises
 ValueError on that rank. Differing shapes, dtypes, operations or factors raise :class:`HorovodInternalError`
 on all ranks.
