@@ -16,7 +16,7 @@ from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.data import from_arrays
 from hpc_fl.engine.session import train
-from hpc_fl.models import cnn
+from hpc_fl.models.cnn import FastCnn, cnn
 
 _PARTIES: Final = 10
 _TEST_SAMPLES: Final = 20
@@ -37,13 +37,13 @@ _TARGETS: Final = {"loop": 0.85, "vmap": 1.05, "split": 1.05}
 
 
 def _built_in(task: Task) -> nn.Module:
-    return cnn(task.shape, task.classes, dropout=(0.25, 0.5))
+    """Return the model that ``train`` builds for ``model: cnn``."""
+    return FastCnn(*_usual(task).children())
 
 
 def _usual(task: Task) -> nn.Module:
     """Return the same layers with the last ReLU before the pooling, and with the channels first."""
-    first, first_relu, second, pooling, second_relu, *others = _built_in(task).children()
-    return nn.Sequential(first, first_relu, second, second_relu, pooling, *others)
+    return cnn(task.shape, task.classes, dropout=(0.25, 0.5))
 
 
 def _round_seconds(build: Callable[[Task], nn.Module], task: Task, case: str) -> float:

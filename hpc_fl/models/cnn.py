@@ -1,6 +1,5 @@
 """Small convolutional networks."""
 
-from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -57,13 +56,12 @@ def cnn(
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise((input_shape[0], *channels)):
         layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.ReLU()]
-    # Pool before the last ReLU. The two commute, and the ReLU then has a quarter of the work.
-    layers.insert(-1, nn.MaxPool2d(2))
+    layers.append(nn.MaxPool2d(2))
 
     hidden_dropout, output_dropout = ([nn.Dropout(rate)] if rate else [] for rate in rates)
     features = channels[-1] * height * width
     layers += [nn.Flatten(), *hidden_dropout, nn.Linear(features, hidden), nn.ReLU()]
-    return _ChannelsLastSequential(*layers, *output_dropout, nn.Linear(hidden, classes))
+    return nn.Sequential(*layers, *output_dropout, nn.Linear(hidden, classes))
 
 
 def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
@@ -88,22 +86,32 @@ class _ChannelsLast(nn.Module):
         return _channels_last(images)
 
 
-class _ChannelsLastSequential(nn.Sequential):
-    """Changes its inputs' layout without a further layer, which would renumber the stored parameters."""
+class FastCnn(nn.Sequential):
+    """The layers of :func:`cnn`, which this class runs faster on a CPU. The results differ by rounding.
 
-    def __getitem__(self, idx: slice | int) -> nn.Module:
-        """Return a layer, or a plain ``nn.Sequential`` of several, whose inputs need not be images."""
-        if isinstance(idx, slice):
-            return nn.Sequential(OrderedDict(list(self.named_children())[idx]))
-        return super().__getitem__(idx)
+    Its feature maps and gradients are channels-last, which breaks code that calls ``view`` on them, and
+    makes Opacus compute wrong gradients. So only ``train`` uses it, and a user's code never gets it.
+    """
 
     def forward(self, input: Tensor) -> Tensor:
-        # A hook may rely on the usual layout. Those of Opacus would compute wrong gradients from another.
-        has_hooks = any(layer._forward_hooks for layer in self)
-        outputs = input if has_hooks else _channels_last(input)
-        for layer in self:
+        layers = list(self)
+        # Pool before the last ReLU. The two commute, and the ReLU then has a quarter of the work.
+        pooling = next(place for place, layer in enumerate(layers) if isinstance(layer, nn.MaxPool2d))
+        layers[pooling - 1], layers[pooling] = layers[pooling], layers[pooling - 1]
+
+        outputs = _channels_last(input)
+        for layer in layers:
             outputs = layer(outputs)
         return outputs
+
+
+def without_fast_layout(module: nn.Module) -> nn.Module:
+    """Return the layers of a :class:`FastCnn` in a plain ``nn.Sequential``, and any other module as it is."""
+    if not isinstance(module, FastCnn):
+        return module
+    plain = nn.Sequential(*module)
+    plain.training = module.training
+    return plain
 
 
 def lenet(

@@ -96,7 +96,7 @@ class _Lstm(nn.Module):
 
 
 class _ChannelsLast(nn.Module):
-    """Stores images pixel by pixel, as hpc_fl's ``cnn`` does."""
+    """Stores images pixel by pixel, as hpc_fl's ``FastCnn`` does."""
 
     def forward(self, images: Tensor) -> Tensor:
         return images.movedim(1, 3).clone(memory_format=torch.contiguous_format).movedim(3, 1)

@@ -73,6 +73,7 @@ from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.errors import HpcFlError
+from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms
 from hpc_fl.parallel import display
 from hpc_fl.training.determinism import deterministic_cudnn
@@ -220,8 +221,9 @@ class Session:
         own_report = None if self._own_report is None else self._own_report.write()
         if outcome.failure is not None:
             raise HpcFlError(outcome.failure)
-        student = None if self._student is None else self._student.model.module
-        return Result(self.federation.module, outcome, self._folder.path, student, own_report, transport.rank)
+        model = without_fast_layout(self.federation.module)
+        student = None if self._student is None else without_fast_layout(self._student.model.module)
+        return Result(model, outcome, self._folder.path, student, own_report, transport.rank)
 
     def _write_ending(self, outcome: Outcome) -> None:
         """Write the model and the trace, and emit the run's last events."""

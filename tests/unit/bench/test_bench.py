@@ -201,7 +201,6 @@ def test_the_cnn_is_compared_with_a_model_that_computes_the_same():
     images = torch.randn(3, *task.shape)
     torch.testing.assert_close(built_in(images), usual(images))
     assert [type(layer) for layer in usual[3:5]] == [torch.nn.ReLU, torch.nn.MaxPool2d]
-    assert built_in[:2](images).is_contiguous()
     layouts = []
     for model in (usual, built_in):
         model[1].register_forward_pre_hook(lambda _layer, inputs: layouts.append(inputs[0].is_contiguous()))

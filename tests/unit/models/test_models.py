@@ -128,16 +128,6 @@ def test_dropout_acts_in_training_only() -> None:
     assert torch.equal(model(x), model(x))
 
 
-@pytest.mark.parametrize("layer", [0, 2, 3])
-def test_forward_hook_on_the_cnn_sees_the_usual_layout(layer: int) -> None:
-    model, x = cnn(IMAGE, 5, channels=(3, 4)), torch.randn(4, *IMAGE)
-    expected = model(x)
-    features = []
-    model[layer].register_forward_hook(lambda _layer, _inputs, output: features.append(output.view(4, -1)))
-    torch.testing.assert_close(model(x), expected)
-    assert len(features) == 1
-
-
 def test_transformer_is_causal() -> None:
     torch.manual_seed(0)
     model = transformer((6,), 5, width=8, heads=2)

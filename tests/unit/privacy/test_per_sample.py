@@ -10,6 +10,7 @@ from torch.nn import functional as F  # noqa: N812
 from hpc_fl import models
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
+from hpc_fl.models.cnn import FastCnn
 from hpc_fl.privacy import per_sample
 from hpc_fl.privacy.dp_sgd import PrivateBackward
 from hpc_fl.privacy.layerwise import UnsupportedOperationError, checked_forward
@@ -121,6 +122,7 @@ VECTOR, SEQUENCE, IMAGE, TOKENS = (4,), (5, 4), (2, 6, 6), None
 CASES = {
     "linear": (lambda: models.logistic((4,), 3), VECTOR),
     "cnn": (lambda: models.cnn(IMAGE, 3, channels=(2, 3), hidden=5), IMAGE),
+    "fast cnn": (lambda: FastCnn(*models.cnn(IMAGE, 3, channels=(2, 3), hidden=5)), IMAGE),
     "strided": (strided, IMAGE),
     "dilated": (lambda: nn.Sequential(nn.Conv2d(2, 2, 3, dilation=2, groups=2), nn.Flatten()), IMAGE),
     "sequence": (lambda: nn.Sequential(nn.Linear(4, 2), nn.Flatten(), nn.Linear(10, 3)), SEQUENCE),
@@ -217,7 +219,9 @@ def test_chunks_and_micro_batches_do_not_change_the_gradient(name, monkeypatch):
     torch.testing.assert_close(private_gradient(module, x, y, micro_batch=7), expected, atol=2e-6, rtol=1e-4)
 
 
-@pytest.mark.parametrize("name", ["linear", "cnn", "strided", "sequence", "tied", "frozen", "lenet"])
+@pytest.mark.parametrize(
+    "name", ["linear", "cnn", "fast cnn", "strided", "sequence", "tied", "frozen", "lenet"]
+)
 def test_common_layers_need_no_vmap(name, monkeypatch):
     monkeypatch.delattr(per_sample.PerSampleGradients, "_vectorised")
     make, shape = CASES[name]

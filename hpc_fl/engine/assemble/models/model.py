@@ -28,6 +28,7 @@ from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
+from hpc_fl.config.training import Cnn
 from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.flat.segments import real_shape
@@ -45,6 +46,7 @@ from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patter
 from hpc_fl.errors import ConfigError, ModelError, TransportError
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward, without_trial
+from hpc_fl.models.cnn import FastCnn
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
 from hpc_fl.models.first_call import InitialWeights
 from hpc_fl.models.frozen_norms import hold_frozen_norms
@@ -385,6 +387,9 @@ def _call_factory(
         outputs = dataset.classes or prod(target)
         make = component(config.model, "model", models, columns=dataset.columns, per_position=bool(target))
         module = make(dataset.train.shape, outputs)
+        user_code_gets_model = config.training.local is not None or config.evaluate.function is not None
+        if isinstance(config.model, Cnn) and not user_code_gets_model:
+            module = FastCnn(*module.children())
     if not isinstance(module, nn.Module):
         raise ModelError(
             f"the model function returned a {type(module).__name__}, expected a torch.nn.Module: does it end "
