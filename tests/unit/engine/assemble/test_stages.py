@@ -14,6 +14,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble import plan_stages
+from hpc_fl.engine.assemble.data.resume_info import flags_of_format
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
@@ -160,7 +161,7 @@ def test_a_run_of_an_earlier_release_keeps_weighting_micro_batches_by_size(tmp_p
     training = SMALL["training"] | {"loss": f"{__name__}:weighted_mean"}
     settings = SMALL | {"training": training, "parallel": {"stages": 2}}
     run(solo(), tmp_path / "run", **settings, rounds=1)
-    monkeypatch.setattr("hpc_fl.engine.assemble.data.resume._WEIGHS_MICROBATCHES_SINCE", 99)
+    monkeypatch.setattr("hpc_fl.engine.assemble.data.resume.flags_of_format", lambda _: flags_of_format(7))
     monkeypatch.setattr(
         "hpc_fl.parallel.Split.backward_divided", lambda *_: pytest.fail("the weights changed")
     )
