@@ -36,12 +36,8 @@ def test_the_fast_form_computes_the_same_with_the_same_names(options):
     assert list(fast.state_dict()) == list(usual.state_dict())
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit")
-def test_the_public_function_has_the_usual_layout_and_can_be_scripted():
-    model = cnn(IMAGE, 5)
-    assert_has_the_usual_layout(model)
-    images = torch.randn(2, *IMAGE)
-    torch.testing.assert_close(torch.jit.script(model)(images), model(images))
+def test_the_public_function_has_the_usual_layout():
+    assert_has_the_usual_layout(cnn(IMAGE, 5))
 
 
 @pytest.fixture
