@@ -273,3 +273,9 @@ def test_predictions_match_published_runs(run: str, reported: float, factor: flo
     row = predicted(*words).splitlines()[2]
     _, encode, exchange, _ = re.findall(r"\d+:\d\d:\d\d|[\d.]+ m?s", row)
     assert reported / factor < clock(encode) + clock(exchange) < reported * factor
+
+
+def test_the_plot_has_the_phases_and_a_curve_for_each_codec(tmp_path):
+    predicted("--ranks", "8", "--nodes", "4", "--plot", str(tmp_path / "plot.svg"))
+    image = (tmp_path / "plot.svg").read_text()
+    assert all(text in image for text in ("A round by phase: identity", "onebit, ", "topk"))

@@ -8,7 +8,8 @@ import pytest
 import hpc_fl
 from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.data.splits.party_test import follow_groups, hold_out
+from hpc_fl.data.partition import shuffle
+from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
 from hpc_fl.errors import ConfigError
 
 ROWS = 240
@@ -141,3 +142,19 @@ def test_the_shared_auroc_is_not_that_of_the_last_partys_own_model(tmp_path):
     alone = records(tmp_path / "alone", tree | {"evaluate": {"parties": False}}, None)[-1]
     assert min(record["auroc_by_party"].values()) > 0.9
     assert record["auroc"] == alone["auroc"]
+
+
+@pytest.mark.parametrize("grows", [False, True])
+@pytest.mark.parametrize("parties", [1, 3, 60])
+def test_no_party_is_tested_on_a_person_on_whom_any_party_trains(parties, grows):
+    rng = np.random.default_rng(parties)
+    people = rng.integers(41, size=121)
+    source = data.ArraySource(rng.random((121, 2)), rng.integers(2, size=121), people=people)
+    partition = shuffle(source, parties, rng=rng)
+    trained, tested = hold_out_people(source, partition, 0.3, grows=grows)
+    trained_rows, tested_rows = np.concatenate(trained.rows), np.concatenate(tested.rows)
+    assert len(tested_rows) > 0
+    assert not set(people[trained_rows]) & set(people[tested_rows])
+    assert trained.sizes.all()
+    for party, rows in enumerate(partition.rows):
+        assert sorted([*trained.rows[party], *tested.rows[party]]) == list(rows)

@@ -120,3 +120,14 @@ def test_a_column_with_too_many_categories_is_rejected_before_it_is_encoded(
     monkeypatch.setattr(preprocessing.Feature, "encode", None)
     with pytest.raises(DataError, match=r"'drug' has 3,700 categories, and the limit .* 3,627.*data.exclude"):
         fitted(tmp_path, table, categorical=["drug"])
+
+
+def test_a_sites_sums_give_the_moments_of_its_training_rows():
+    tables = wide(3, "classification")
+    _, recipe = tables.alone()
+    training_rows, _ = tables.sides["site"]
+    values = np.stack([column.values[training_rows] for column in tables.tables["site"].features])
+    counts, sums = tables.sums(recipe, centred=False)[:3].T
+    _, squares = tables.sums(recipe, centred=True)[:3].T
+    np.testing.assert_allclose(sums / counts, values.mean(1))
+    np.testing.assert_allclose(squares / counts, values.var(1))
