@@ -90,7 +90,7 @@ class FastCnn(nn.Sequential):
     """The layers of :func:`cnn`, which this class runs faster on a CPU. The results differ by rounding.
 
     Its feature maps and gradients are channels-last, which breaks code that calls ``view`` on them, and
-    makes Opacus compute wrong gradients. So only ``train`` uses it, and a user's code never gets it.
+    makes Opacus compute wrong gradients. So ``train`` uses it only for its own passes.
     """
 
     def forward(self, input: Tensor) -> Tensor:
