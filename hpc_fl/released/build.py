@@ -17,6 +17,7 @@ from hpc_fl.engine.assemble import parts
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip import Placement, topology
 from hpc_fl.gossip.topology import Schedule
+from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.training.cohort import Cohort
 
 
@@ -53,7 +54,9 @@ def make_model(
     user: Callable[[], nn.Module] | None,
 ) -> FlatModel:
     """Build the flat model with rank 0's initial values. Every rank must call this."""
-    return assemble.make_model(config, dataset, transport, device, user)[0]
+    model, _ = assemble.make_model(config, dataset, transport, device, user)
+    model.module = without_fast_layout(model.module)  # The caller's own code runs this module.
+    return model
 
 
 def make_schedule(
