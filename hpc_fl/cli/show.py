@@ -161,7 +161,7 @@ def plan(
     from hpc_fl.engine.assemble.models.splitting import trace_failure_warning
     from hpc_fl.engine.assemble.models.stages import unsharded_warning
     from hpc_fl.parallel import display
-    from hpc_fl.parallel.split import host_memory_warning
+    from hpc_fl.parallel.traced.split import host_memory_warning
     from hpc_fl.parallel.untraced import UntracedPlan
 
     memory = MemoryPlan(load(settings), ranks)

@@ -160,7 +160,7 @@ Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d+)?)$", description=_
 
 
 class Parallel(Section):
-    """Pipeline and tensor parallelism within a party. :mod:`hpc_fl.parallel.plan` explains the other keys.
+    """Pipeline and tensor parallelism within a party. :mod:`hpc_fl.parallel.options` explains the other keys.
 
     Attributes:
         stages: The number of pipeline stages. None makes one for each device of the party.

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_table
-from hpc_fl.parallel.plan import Plan
-from hpc_fl.parallel.schedule import TaskKind, Timeline
-from hpc_fl.parallel.split import Split
+from hpc_fl.parallel.traced.plan import Plan
+from hpc_fl.parallel.traced.schedule import TaskKind, Timeline
+from hpc_fl.parallel.traced.split import Split
 from hpc_fl.parallel.untraced import UntracedPlan
 
 if TYPE_CHECKING:

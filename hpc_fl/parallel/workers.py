@@ -9,8 +9,11 @@ from typing import Self
 
 import torch
 
-from hpc_fl.errors import ConfigError
-from hpc_fl.parallel.links import AbandonedError
+from hpc_fl.errors import ConfigError, HpcFlError
+
+
+class AbandonedError(HpcFlError):
+    """Raised in a waiting stage when another stage has failed; the other stage's error is the cause."""
 
 
 @dataclass(frozen=True)

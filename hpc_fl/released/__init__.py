@@ -89,7 +89,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.tables.readers.names": {"tables.readers.selection": "choose=select_columns"},
     "hpc_fl.tables.readers.table": {"tables.readers.parquet": "open_parquet read_parquet"},
     "hpc_fl.tables.readers.workbook": {"released.forms": "as_csv"},
-    "hpc_fl.parallel.plan": {"parallel.planner": "BALANCES make_plan"},
+    "hpc_fl.parallel.traced.plan": {"parallel.traced.planner": "BALANCES make_plan"},
     "hpc_fl.checkpoint.files": {"released.forms": "read_tensors"},
     "hpc_fl.engine.rounds": {
         "released.forms": "part",
@@ -145,6 +145,7 @@ _FILES: Final[dict[str, str]] = {
 _SHADOWED: Final[dict[str, str]] = {
     "hpc_fl.data": "files synthetic text",
     "hpc_fl.gossip": "neighbor_allreduce",
+    "hpc_fl.parallel": "split",
 }
 """For each package: its moved modules that have the name of one of its functions."""
 

@@ -54,6 +54,14 @@ _REGROUPED: Final[dict[str, dict[str, str]]] = {
         "optimizers.diloco": "across_islands island journal local_shard",
         "optimizers.onebit": "late_gradients master_weights moments zero_one_adam",
     },
+    "parallel": {
+        "parallel.traced": (
+            "aliases batch_sizes batchnorm capture cut failures independence links loss_check loss_trace "
+            "loss_weights messages microbatches operations ownership parameter_writes pipeline placement "
+            "plan planner profile python_state randomness remote restoring retrace rewrite samples schedule "
+            "shapes snapshots split stage standard_losses tensor_parallel trace_check"
+        ),
+    },
     "policy": {
         "engine.agreement": "conflict privacy_requests",
     },

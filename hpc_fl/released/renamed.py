@@ -66,9 +66,9 @@ MOVED: Final[dict[str, dict[str, str]]] = {
         "optimizers.onebit.late_gradients": "noted=reported_late_elements say_late=warn_late_elements"
     },
     "parallel.picture": {"parallel.display": "Shown=TimelineEntry"},
-    "parallel.proof": {"parallel.trace_check": "require_same=require_same_gradients"},
-    "parallel.shards": {"parallel.tensor_parallel": "Apart=ShardedValue"},
-    "parallel.shares": {"parallel.loss_weights": ""},
+    "parallel.proof": {"parallel.traced.trace_check": "require_same=require_same_gradients"},
+    "parallel.shards": {"parallel.traced.tensor_parallel": "Apart=ShardedValue"},
+    "parallel.shares": {"parallel.traced.loss_weights": ""},
     "prediction.picture": {"cluster.prediction.display": "growth_of=growth_table table_of=forecast_table"},
     "privacy.budget": {"released.privacy_budget": ""},
     "privacy.integers": {"privacy.fixed_point": "Integers=FixedPoint"},
@@ -245,17 +245,19 @@ RENAMED: Final[dict[str, str]] = {
         "ranks_with_other=ranks_differing_from_root require_one_start=require_identical_models"
     ),
     "optimizers.neighbours": "Neighbours=NeighbourGossip",
-    "parallel.batchnorm": (
+    "parallel.traced.batchnorm": (
         "Found=BatchMoments Running=RunningStatistics Statistics=DeferredBatchNormStatistics"
     ),
-    "parallel.cut": ("Part=StageGraph layers_by_hand=layers_at_cuts parts_of=compile_stages"),
-    "parallel.links": "Parcel=MessageKey",
-    "parallel.operations": (
+    "parallel.traced.cut": ("Part=StageGraph layers_by_hand=layers_at_cuts parts_of=compile_stages"),
+    "parallel.traced.links": "Parcel=MessageKey",
+    "parallel.traced.operations": (
         "Context=PassContext WEIGHTS_LATER=DEFERRED_WEIGHT_GRADIENTS WHOLE_BATCHES=DEFERRED_BATCHNORM"
     ),
-    "parallel.plan": "Options=PipelineOptions keeps_little=recomputes_activations",
-    "parallel.samples": ("by_sample=find_batched_inputs size_of=batch_symbols sizes_of=microbatch_sizes"),
-    "parallel.schedule": "Kind=TaskKind",
+    "parallel.traced.plan": "Options=PipelineOptions keeps_little=recomputes_activations",
+    "parallel.traced.samples": (
+        "by_sample=find_batched_inputs size_of=batch_symbols sizes_of=microbatch_sizes"
+    ),
+    "parallel.traced.schedule": "Kind=TaskKind",
     "cluster.prediction.forecast": "Round=RoundForecast",
     "cluster.prediction.job": "Job=Workload job_of=workload_of",
     "cluster.prediction.machine": "joined=average_machines",

@@ -14,7 +14,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.session import Session
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident, materialize, resident_bytes
 from hpc_fl.parallel import split
-from hpc_fl.parallel.planner import free_per_group
+from hpc_fl.parallel.room import free_per_group
 from hpc_fl.parallel.workers import Workers
 
 pytestmark = pytest.mark.standin

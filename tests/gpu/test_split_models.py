@@ -19,9 +19,9 @@ from hpc_fl.core.multidevice import parts_of
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import split
-from hpc_fl.parallel.capture import TRACING
-from hpc_fl.parallel.plan import PipelineOptions
-from hpc_fl.parallel.planner import make_plan
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.traced.capture import TRACING
+from hpc_fl.parallel.traced.planner import make_plan
 from hpc_fl.parallel.workers import Workers
 
 pytestmark = [

@@ -26,8 +26,8 @@ from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import split
 from hpc_fl.parallel.balance import balance
-from hpc_fl.parallel.plan import Checkpointing
-from hpc_fl.parallel.schedule import SCHEDULES
+from hpc_fl.parallel.options import Checkpointing
+from hpc_fl.parallel.traced.schedule import SCHEDULES
 from hpc_fl.parallel.workers import Workers
 
 _TARGETS: Final = dict.fromkeys(("1f1b", "zero_bubble"), 1 / 1.6)

@@ -13,7 +13,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.record import Record, interleave
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.core.telemetry.track import say
-from hpc_fl.parallel.plan import PipelineOptions
+from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.untraced import UntracedSplit, make_untraced_plan
 
 TARGET: Final = 1.3

@@ -34,7 +34,7 @@ from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
-from hpc_fl.parallel.split import host_memory_warning
+from hpc_fl.parallel.traced.split import host_memory_warning
 from hpc_fl.parallel.untraced import UntracedSplit
 from hpc_fl.strategies import Strategy
 from hpc_fl.training.executors.batched import VmapExecutor

@@ -17,7 +17,7 @@ from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.parallel.balance import balance
 from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit, with_host_demand
 from hpc_fl.parallel.memory import TensorSize, tensor_sizes
-from hpc_fl.parallel.plan import PipelineOptions
+from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.untraced.activations import with_activations
 from hpc_fl.parallel.untraced.layers import WholeLayer, ends_at_cuts, whole_layers
 

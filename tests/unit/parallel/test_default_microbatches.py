@@ -10,9 +10,9 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.parallel import split
-from hpc_fl.parallel.microbatches import microbatches_of, with_default_microbatches
-from hpc_fl.parallel.plan import PipelineOptions
-from hpc_fl.parallel.schedule import TaskKind, bubble, make_schedule, timeline
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.traced.microbatches import microbatches_of, with_default_microbatches
+from hpc_fl.parallel.traced.schedule import TaskKind, bubble, make_schedule, timeline
 
 
 class Squeezes(nn.Linear):
@@ -98,7 +98,7 @@ def test_micro_batches_grow_only_as_far_as_they_are_known_to_fit(monkeypatch, ca
     ]
     assert not caplog.text
     room = max(map(usual.memory, range(2)))
-    monkeypatch.setattr("hpc_fl.parallel.planner.free_per_group", lambda *_: [room, room])
+    monkeypatch.setattr("hpc_fl.parallel.traced.planner.free_per_group", lambda *_: [room, room])
     assert split(normalised_cnn(), x).plan.options.microbatches == 4
     assert "BatchNorm may lose accuracy" in caplog.text
 

@@ -3,7 +3,15 @@
 import pytest
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.parallel.schedule import SCHEDULES, TICKS, Schedule, TaskKind, bubble, make_schedule, timeline
+from hpc_fl.parallel.traced.schedule import (
+    SCHEDULES,
+    TICKS,
+    Schedule,
+    TaskKind,
+    bubble,
+    make_schedule,
+    timeline,
+)
 
 SHAPES = [
     (1, 1, 3),

@@ -11,12 +11,13 @@ from torch.nn import functional
 
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.parallel import Split, split
-from hpc_fl.parallel.capture import Capture, capture
-from hpc_fl.parallel.cut import layers_of
-from hpc_fl.parallel.plan import PipelineOptions, Plan
-from hpc_fl.parallel.profile import Cost
-from hpc_fl.parallel.schedule import SCHEDULES
-from hpc_fl.parallel.tensor_parallel import sharded
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.traced.capture import Capture, capture
+from hpc_fl.parallel.traced.cut import layers_of
+from hpc_fl.parallel.traced.plan import Plan
+from hpc_fl.parallel.traced.profile import Cost
+from hpc_fl.parallel.traced.schedule import SCHEDULES
+from hpc_fl.parallel.traced.tensor_parallel import sharded
 from hpc_fl.parallel.workers import Workers
 
 CPU = torch.device("cpu")

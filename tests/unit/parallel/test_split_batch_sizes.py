@@ -8,7 +8,8 @@ from torch import nn
 from torch.nn import functional
 
 from hpc_fl.errors import MicrobatchError
-from hpc_fl.parallel import batch_sizes, split
+from hpc_fl.parallel import split
+from hpc_fl.parallel.traced import batch_sizes
 
 
 class Scaled(nn.Module):

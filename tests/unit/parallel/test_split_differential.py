@@ -13,7 +13,7 @@ from torch.nn import functional
 from torch.nn.utils import parametrizations
 
 from hpc_fl.parallel import Split, split
-from hpc_fl.parallel.schedule import SCHEDULES
+from hpc_fl.parallel.traced.schedule import SCHEDULES
 
 WIDTH = 4
 OPTIONS = list(itertools.product(SCHEDULES, ["always", "except_last", "never"]))

@@ -12,7 +12,8 @@ from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel import loss_check, loss_weights, split
+from hpc_fl.parallel import split
+from hpc_fl.parallel.traced import loss_check, loss_weights
 
 CLASSES, TOKENS = 7, 5
 WEIGHTS = torch.linspace(0.1, 2, CLASSES, dtype=torch.float64)

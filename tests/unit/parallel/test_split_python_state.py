@@ -12,7 +12,8 @@ from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel import capture, retrace, split
+from hpc_fl.parallel import split
+from hpc_fl.parallel.traced import capture, retrace
 
 GAIN = 1.0
 X = torch.linspace(-1, 2, 24).view(6, 4).double().sin()

@@ -10,7 +10,8 @@ from torch.nn.utils import parametrizations
 
 from hpc_fl.core.forward import Keywords
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel import capture, split
+from hpc_fl.parallel import split
+from hpc_fl.parallel.traced import capture
 
 
 class Tagger(nn.Module):

@@ -15,7 +15,8 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import TraceError
 from hpc_fl.models.cnn import FastCnn, cnn
 from hpc_fl.models.deferred import build_deferred
-from hpc_fl.parallel import capture, split
+from hpc_fl.parallel import split
+from hpc_fl.parallel.traced import capture
 
 X = torch.linspace(-1, 2, 32).view(8, 4).sin()
 

@@ -38,7 +38,7 @@ models/deferred/tensor.py
 models/object_state.py
 optimizers/buckets/bucketing.py
 optimizers/parties/checkpoint.py
-parallel/python_state.py
+parallel/traced/python_state.py
 privacy/accounting.py
 released/__init__.py
 sites/policy/components.py

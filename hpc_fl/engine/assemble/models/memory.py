@@ -39,8 +39,8 @@ from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
-from hpc_fl.parallel.plan import Plan
-from hpc_fl.parallel.profile import measure_layers
+from hpc_fl.parallel.traced.plan import Plan
+from hpc_fl.parallel.traced.profile import measure_layers
 from hpc_fl.parallel.untraced import UntracedPlan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.training.evaluation.measure import BATCH_BYTES

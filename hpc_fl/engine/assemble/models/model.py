@@ -62,7 +62,7 @@ from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.models.input_cache import Attributes, attributes_of, emptied_caches
 from hpc_fl.models.preserve import ModuleState
-from hpc_fl.parallel.profile import planning_device
+from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
 from hpc_fl.training.objectives.losses import one_output_each
 from hpc_fl.training.objectives.probabilities import with_probabilities

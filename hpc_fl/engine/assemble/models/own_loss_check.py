@@ -20,8 +20,8 @@ from hpc_fl.core.slots import ModelShare, UnsplitShare
 from hpc_fl.data.batch import Batch
 from hpc_fl.models.frozen_writes import FrozenWatch
 from hpc_fl.parallel import Split
-from hpc_fl.parallel.loss_check import compared_together
-from hpc_fl.parallel.randomness import ConstantDraws
+from hpc_fl.parallel.traced.loss_check import compared_together
+from hpc_fl.parallel.traced.randomness import ConstantDraws
 from hpc_fl.training.objectives.objective import OwnLoss, loss_shares, mean_loss
 
 _FIRST_STEPS: Final = 16

@@ -41,9 +41,10 @@ from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.parallel.microbatches import with_room_for_batchnorm
-from hpc_fl.parallel.plan import PipelineOptions, Plan
-from hpc_fl.parallel.planner import agreed_ends, free_per_group, room_of_stages
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.room import agreed_ends, free_per_group, room_of_stages
+from hpc_fl.parallel.traced.microbatches import with_room_for_batchnorm
+from hpc_fl.parallel.traced.plan import Plan
 from hpc_fl.parallel.untraced import UntracedPlan, UntracedSplit, make_untraced_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.training.determinism import restored_generators

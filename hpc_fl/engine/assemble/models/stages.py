@@ -30,11 +30,12 @@ from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, init
 from hpc_fl.engine.assemble.models.own_loss_check import CallableModel, OwnLossCheck, own_class_weights
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError, ModelError, TraceError
 from hpc_fl.parallel import Split
-from hpc_fl.parallel.batch_sizes import trace_for_batch
-from hpc_fl.parallel.microbatches import idle_notice, with_default_microbatches
-from hpc_fl.parallel.plan import PipelineOptions, Plan
-from hpc_fl.parallel.planner import make_plan
+from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.residents import retried_without_residents
+from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.microbatches import idle_notice, with_default_microbatches
+from hpc_fl.parallel.traced.plan import Plan
+from hpc_fl.parallel.traced.planner import make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.privacy.packages import can_compare
 from hpc_fl.training.executor import LocalWork

@@ -18,14 +18,14 @@ from torch.utils import _pytree as pytree
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.errors import TraceError
 from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.parallel.batch_sizes import trace_for_batch
-from hpc_fl.parallel.capture import Capture, without_compilation
-from hpc_fl.parallel.cut import Layer, compile_stages
-from hpc_fl.parallel.failures import as_trace_error
-from hpc_fl.parallel.parameter_writes import ParameterWrites, preserved_parameters
-from hpc_fl.parallel.python_state import changing_state_error
-from hpc_fl.parallel.restoring import restored_on_failure
-from hpc_fl.parallel.snapshots import differences
+from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.capture import Capture, without_compilation
+from hpc_fl.parallel.traced.cut import Layer, compile_stages
+from hpc_fl.parallel.traced.failures import as_trace_error
+from hpc_fl.parallel.traced.parameter_writes import ParameterWrites, preserved_parameters
+from hpc_fl.parallel.traced.python_state import changing_state_error
+from hpc_fl.parallel.traced.restoring import restored_on_failure
+from hpc_fl.parallel.traced.snapshots import differences
 
 _TOLERANCE: Final = 1e-2
 _ROUNDINGS: Final = 32

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
-from hpc_fl.parallel.loss_trace import (
+from hpc_fl.parallel.traced.loss_trace import (
     CASTS,
     CLASS_LOSSES,
     LOSSES,

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Buffer, Request, Transport
-from hpc_fl.errors import HpcFlError
-from hpc_fl.parallel.messages import receive_value, send_value
+from hpc_fl.parallel.traced.messages import receive_value, send_value
+from hpc_fl.parallel.workers import AbandonedError
 
 OWNERSHIP_TAG: Final = 0
 """The tag of tied weights and their gradients. Activations use the tags above it."""
@@ -28,10 +28,6 @@ class MessageKey(NamedTuple):
     to: int
     microbatch: int
     back: bool = False
-
-
-class AbandonedError(HpcFlError):
-    """Raised in a waiting stage when another stage has failed; the other stage's error is the cause."""
 
 
 class _CopyStreams(NamedTuple):

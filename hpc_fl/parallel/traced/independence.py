@@ -26,12 +26,12 @@ from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import MicrobatchError, TraceError
 from hpc_fl.models.deferred import materialize
 from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.parallel.batch_sizes import trace_for_batch
-from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.failures import as_trace_error
-from hpc_fl.parallel.parameter_writes import preserved_parameters
-from hpc_fl.parallel.randomness import ConstantDraws
-from hpc_fl.parallel.trace_check import as_function
+from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.capture import Capture
+from hpc_fl.parallel.traced.failures import as_trace_error
+from hpc_fl.parallel.traced.parameter_writes import preserved_parameters
+from hpc_fl.parallel.traced.randomness import ConstantDraws
+from hpc_fl.parallel.traced.trace_check import as_function
 
 _TOLERANCE: Final = 1e-4
 _ROUNDINGS: Final = 4

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from hpc_fl.core.multidevice.layers import split_rows
 from hpc_fl.core.slots import Slot, replace_tensors
 from hpc_fl.models.deferred import materialize
-from hpc_fl.parallel.pipeline import Pipeline
+from hpc_fl.parallel.traced.pipeline import Pipeline
 
 
 def place_tensors(

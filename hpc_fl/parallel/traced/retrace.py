@@ -11,13 +11,13 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ModelError, TraceError
-from hpc_fl.parallel.capture import TRACING, Capture, capture_like
-from hpc_fl.parallel.cut import Layer, barred_places, layers_between
-from hpc_fl.parallel.independence import require_independent_samples
-from hpc_fl.parallel.python_state import changing_state_error
-from hpc_fl.parallel.shapes import sample_shape, traced_shapes_hold
-from hpc_fl.parallel.snapshots import comparable, differences
-from hpc_fl.parallel.trace_check import require_same_gradients
+from hpc_fl.parallel.traced.capture import TRACING, Capture, capture_like
+from hpc_fl.parallel.traced.cut import Layer, barred_places, layers_between
+from hpc_fl.parallel.traced.independence import require_independent_samples
+from hpc_fl.parallel.traced.python_state import changing_state_error
+from hpc_fl.parallel.traced.shapes import sample_shape, traced_shapes_hold
+from hpc_fl.parallel.traced.snapshots import comparable, differences
+from hpc_fl.parallel.traced.trace_check import require_same_gradients
 
 
 def outdated(trace: Capture, arguments: Arguments) -> list[str]:

@@ -29,8 +29,8 @@ from hpc_fl.core.multidevice.layers import (
     shards_of,
     vocabulary_parallel,
 )
-from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.operations import PassContext, Replacements, attention
+from hpc_fl.parallel.traced.capture import Capture
+from hpc_fl.parallel.traced.operations import PassContext, Replacements, attention
 
 aten: Final = torch.ops.aten
 

@@ -7,60 +7,30 @@ from functools import cached_property
 from itertools import accumulate
 from random import Random
 from statistics import mean
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import nn
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit, with_host_demand
-from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.memory import Footprint, TensorSize
-from hpc_fl.parallel.profile import Cost
-from hpc_fl.parallel.samples import BatchDim
-from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, Timeline, bubble, make_schedule, timeline
-
-Checkpointing = Literal["never", "except_last", "always"]
-"""Activation checkpointing: the micro-batches whose activations are recomputed instead of saved."""
+from hpc_fl.parallel.memory import TensorSize
+from hpc_fl.parallel.options import Checkpointing, PipelineOptions
+from hpc_fl.parallel.traced.capture import Capture
+from hpc_fl.parallel.traced.profile import Cost
+from hpc_fl.parallel.traced.schedule import (
+    Schedule,
+    Task,
+    TaskKind,
+    Timeline,
+    bubble,
+    make_schedule,
+    timeline,
+)
 
 _RANDOM_PARTITIONS: Final = 20
 _LOSS_TENSORS: Final = 4
 """The logits, the log-probabilities, and the gradients of both."""
-
-
-@dataclass(frozen=True)
-class PipelineOptions:
-    """The settings of a pipeline.
-
-    Attributes:
-        stages: The number of stages.
-        devices: The D devices of the party. Stage s runs on device s mod D.
-        microbatches: The number of parts into which a batch is divided.
-        schedule: The order of the passes; see :mod:`hpc_fl.parallel.schedule`.
-        checkpointing: The micro-batches whose activations are recomputed for the backward pass.
-        balance: The cost that the stages share evenly, a key of :data:`hpc_fl.parallel.planner.BALANCES`.
-        cuts: The modules with which the stages after the first begin. If given, ``balance`` is not used.
-        deferred_batchnorm: Whether running statistics are updated once per batch, not per micro-batch.
-        samples: The module's arguments that have a batch dimension, if tracing cannot tell.
-        footprint: The memory that a run needs besides weights and gradients.
-        collated: Whether every tensor argument has a batch dimension, and sequences may vary in length.
-        batch_dim: The batch dimension of all of the module's arguments, or of each one.
-        target_dim: The batch dimension of the targets, or None to take it from the outputs.
-    """
-
-    stages: int
-    devices: tuple[torch.device, ...]
-    microbatches: int = 4
-    schedule: str = "1f1b"
-    checkpointing: Checkpointing = "never"
-    balance: str = "time"
-    cuts: tuple[str, ...] = ()
-    deferred_batchnorm: bool = True
-    samples: tuple[str, ...] = ()
-    footprint: Footprint = field(default_factory=Footprint)
-    collated: bool = False
-    batch_dim: BatchDim = 0
-    target_dim: int | None = None
 
 
 class _DeviceTensors(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 import torch
 from torch import Tensor
 
-from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.traced.capture import Capture
 
 Checked = Literal["no batch size", "batch sizes above 1", "all batch sizes"]
 """The batch sizes that are checked besides the shapes of the samples."""

@@ -20,10 +20,10 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from hpc_fl.models.compiled import EAGER
-from hpc_fl.parallel.loss_check import Scored, adds_up, compared_together, joined
-from hpc_fl.parallel.loss_trace import LossTrace, placeholder
-from hpc_fl.parallel.samples import divide
-from hpc_fl.parallel.standard_losses import StandardLoss, Term, TermShares
+from hpc_fl.parallel.traced.loss_check import Scored, adds_up, compared_together, joined
+from hpc_fl.parallel.traced.loss_trace import LossTrace, placeholder
+from hpc_fl.parallel.traced.samples import divide
+from hpc_fl.parallel.traced.standard_losses import StandardLoss, Term, TermShares
 
 Loss = Callable[[Any, Any], Tensor]
 """A function from outputs and targets to a scalar."""

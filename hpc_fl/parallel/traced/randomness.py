@@ -17,7 +17,7 @@ from torch._ops import HigherOrderOperator, OpOverload
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
 from hpc_fl.core.multidevice.forward import tensors_in
-from hpc_fl.parallel.operations import RANDOM, PassContext
+from hpc_fl.parallel.traced.operations import RANDOM, PassContext
 
 _DEFAULT_GENERATORS: Final = RLock()
 """Held while an operation borrows a default generator, which all stages share."""

@@ -10,9 +10,9 @@ from torch import Tensor
 from hpc_fl.core.multidevice import MultiDeviceTensor
 from hpc_fl.core.multidevice.layers import split_rows
 from hpc_fl.core.slots import LARGE_BUFFER
-from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics
-from hpc_fl.parallel.cut import StageGraph
-from hpc_fl.parallel.operations import PassContext
+from hpc_fl.parallel.traced.batchnorm import DeferredBatchNormStatistics
+from hpc_fl.parallel.traced.cut import StageGraph
+from hpc_fl.parallel.traced.operations import PassContext
 
 Values = Sequence[Any]
 """Tensors, or integers that depend on the batch size."""

@@ -16,16 +16,21 @@ from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ConfigError
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.parallel.balance import balance, relaxed_limits
-from hpc_fl.parallel.capacity import allocated_on, fair_shares
-from hpc_fl.parallel.capture import TRACING, Capture, capture
-from hpc_fl.parallel.cut import Layer, layers_at_cuts, layers_of
-from hpc_fl.parallel.independence import require_independent_samples
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
-from hpc_fl.parallel.plan import PipelineOptions, Plan, activation_bytes
-from hpc_fl.parallel.profile import Cost, measure_layers
-from hpc_fl.parallel.schedule import make_schedule
-from hpc_fl.parallel.tensor_parallel import shardable
-from hpc_fl.parallel.trace_check import require_same_gradients, settle_python_state, warn_of_stored_tensors
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.room import agreed_ends, free_per_group, room_of_stages
+from hpc_fl.parallel.traced.capture import TRACING, Capture, capture
+from hpc_fl.parallel.traced.cut import Layer, layers_at_cuts, layers_of
+from hpc_fl.parallel.traced.independence import require_independent_samples
+from hpc_fl.parallel.traced.plan import Plan, activation_bytes
+from hpc_fl.parallel.traced.profile import Cost, measure_layers
+from hpc_fl.parallel.traced.schedule import make_schedule
+from hpc_fl.parallel.traced.tensor_parallel import shardable
+from hpc_fl.parallel.traced.trace_check import (
+    require_same_gradients,
+    settle_python_state,
+    warn_of_stored_tensors,
+)
 from hpc_fl.parallel.workers import Workers
 
 _ATTEMPTS: Final = 3
@@ -115,20 +120,6 @@ def make_plan(
     return plan
 
 
-def room_of_stages(free: Sequence[float], stages: int) -> list[float]:
-    """Return each stage's share of the ``free`` bytes of its device, which its stages share evenly."""
-    places = len(free)
-    return [free[stage % places] / len(range(stage % places, stages, places)) for stage in range(stages)]
-
-
-def agreed_ends(ends: Sequence[int], groups: Sequence[Transport]) -> tuple[int, ...]:
-    """Return the ends of the stages on each group's rank 0, since ranks measure different times."""
-    agreed = np.array(ends)
-    for group in groups:
-        group.broadcast(agreed)
-    return tuple(agreed.tolist())
-
-
 def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
     """Return ``plan`` with the cuts that balance its stages within their room, or that exceed it least.
 
@@ -157,15 +148,6 @@ def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
         counted = [sum(memory[stage][(0, *ends)[stage] : ends[stage]]) for stage in stages]
         limits = [plan.room[stage] - peaks[stage] + counted[stage] for stage in stages]
     return min(tried, key=lambda attempt: attempt[0])[1]
-
-
-def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> list[float]:
-    """Return the bytes that each group of ``workers`` may use for the module. Every rank must call this."""
-    devices = [device for group in workers.groups for device in group]
-    shares = zip(devices, fair_shares(devices, world), strict=True)
-    free = {device: share + allocated_on(module, device) / devices.count(device) for device, share in shares}
-    # Shards are equally large, so the device with the least memory limits its group.
-    return [len(group) * min(free[device] for device in group) for group in workers.groups]
 
 
 def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footprint: Footprint) -> list[int]:

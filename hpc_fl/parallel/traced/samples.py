@@ -9,15 +9,13 @@ module::
 """
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor, fx
 from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
-
-BatchDim: TypeAlias = int | Sequence[int | None]
-"""The batch dimension of all arguments, or of each one. None marks an argument that is not divided."""
+from hpc_fl.parallel.options import BatchDim
 
 
 def leaf_dims(arguments: tuple[Any, ...], batch_dim: BatchDim) -> list[int | None]:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode
 
-from hpc_fl.parallel.aliases import mutated_values
+from hpc_fl.parallel.traced.aliases import mutated_values
 
 
 def disable_metadata_checks(root: fx.GraphModule) -> None:

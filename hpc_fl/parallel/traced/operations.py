@@ -1,7 +1,7 @@
 """Replacements for traced operations inside a pipeline stage.
 
-Dropout and attention draw their masks from the pass's seed; see :mod:`hpc_fl.parallel.randomness`. Linear and
-convolution layers can postpone their weight gradients, which the zero-bubble schedule needs.
+Dropout and attention draw their masks from the pass's seed; see :mod:`hpc_fl.parallel.traced.randomness`.
+Linear and convolution layers can postpone their weight gradients, which the zero-bubble schedule needs.
 """
 
 import math
@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from hpc_fl.core.rng import key
-from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics, add_, batch_norm
+from hpc_fl.parallel.traced.batchnorm import DeferredBatchNormStatistics, add_, batch_norm
 
 aten: Final = torch.ops.aten
 

@@ -14,7 +14,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.slots import Slot, as_bytes, named_tensors, named_weights
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel.messages import receive_value, send_value
+from hpc_fl.parallel.traced.messages import receive_value, send_value
 
 
 class TensorOwnership:

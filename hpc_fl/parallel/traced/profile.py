@@ -15,15 +15,15 @@ from hpc_fl.core.multidevice import parts_of as shards_of
 from hpc_fl.core.multidevice.layers import split_rows
 from hpc_fl.core.slots import named_tensors, named_weights
 from hpc_fl.models.deferred import make_room, materialize
-from hpc_fl.parallel.batch_sizes import known_trace
 from hpc_fl.parallel.capacity import free_bytes
-from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.cut import Layer, StageGraph, compile_stages
-from hpc_fl.parallel.failures import as_trace_error
-from hpc_fl.parallel.randomness import seeded
-from hpc_fl.parallel.retrace import layers_of_stages
-from hpc_fl.parallel.stage import Stage
-from hpc_fl.parallel.tensor_parallel import shardable, sharded
+from hpc_fl.parallel.traced.batch_sizes import known_trace
+from hpc_fl.parallel.traced.capture import Capture
+from hpc_fl.parallel.traced.cut import Layer, StageGraph, compile_stages
+from hpc_fl.parallel.traced.failures import as_trace_error
+from hpc_fl.parallel.traced.randomness import seeded
+from hpc_fl.parallel.traced.retrace import layers_of_stages
+from hpc_fl.parallel.traced.stage import Stage
+from hpc_fl.parallel.traced.tensor_parallel import shardable, sharded
 
 _REPEATS: Final = 5
 

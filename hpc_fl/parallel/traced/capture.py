@@ -28,13 +28,19 @@ from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import EAGER, disable_compilation, uncompiled_name
 from hpc_fl.models.deferred import deferred_tensors
-from hpc_fl.parallel.aliases import reached_by_gradients
-from hpc_fl.parallel.failures import describe, first_sentence, is_out_of_memory, without_torch_diagnostics
-from hpc_fl.parallel.parameter_writes import NoDataAssignments, preserved_parameters
-from hpc_fl.parallel.python_state import PythonState
-from hpc_fl.parallel.randomness import is_random
-from hpc_fl.parallel.restoring import restored_on_failure
-from hpc_fl.parallel.rewrite import (
+from hpc_fl.parallel.options import BatchDim
+from hpc_fl.parallel.traced.aliases import reached_by_gradients
+from hpc_fl.parallel.traced.failures import (
+    describe,
+    first_sentence,
+    is_out_of_memory,
+    without_torch_diagnostics,
+)
+from hpc_fl.parallel.traced.parameter_writes import NoDataAssignments, preserved_parameters
+from hpc_fl.parallel.traced.python_state import PythonState
+from hpc_fl.parallel.traced.randomness import is_random
+from hpc_fl.parallel.traced.restoring import restored_on_failure
+from hpc_fl.parallel.traced.rewrite import (
     ContiguousPairs,
     assignments_as_copies,
     disable_metadata_checks,
@@ -42,8 +48,7 @@ from hpc_fl.parallel.rewrite import (
     keep_values_before_assignments,
     read_parameters_after_writes,
 )
-from hpc_fl.parallel.samples import (
-    BatchDim,
+from hpc_fl.parallel.traced.samples import (
     batch_symbols,
     divide,
     find_batched_inputs,
@@ -51,7 +56,7 @@ from hpc_fl.parallel.samples import (
     leaf_dims,
     microbatch_sizes,
 )
-from hpc_fl.parallel.snapshots import Snapshot, comparable
+from hpc_fl.parallel.traced.snapshots import Snapshot, comparable
 
 _IMAGE_DIMENSIONS: Final = 4
 

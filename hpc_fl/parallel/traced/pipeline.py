@@ -20,12 +20,13 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.rng import key
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.parallel.links import OWNERSHIP_TAG, Links, MessageKey, RankLinks
-from hpc_fl.parallel.operations import add_gradient
-from hpc_fl.parallel.ownership import TensorOwnership
-from hpc_fl.parallel.plan import Checkpointing, recomputes_activations
-from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, make_schedule
-from hpc_fl.parallel.stage import Stage
+from hpc_fl.parallel.options import Checkpointing
+from hpc_fl.parallel.traced.links import OWNERSHIP_TAG, Links, MessageKey, RankLinks
+from hpc_fl.parallel.traced.operations import add_gradient
+from hpc_fl.parallel.traced.ownership import TensorOwnership
+from hpc_fl.parallel.traced.plan import recomputes_activations
+from hpc_fl.parallel.traced.schedule import Schedule, Task, TaskKind, make_schedule
+from hpc_fl.parallel.traced.stage import Stage
 from hpc_fl.parallel.workers import Workers
 
 Loss = Callable[[dict[str, Any], int], Tensor]

@@ -17,8 +17,8 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import uncompiled_name
-from hpc_fl.parallel.aliases import mutated_values
-from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.traced.aliases import mutated_values
+from hpc_fl.parallel.traced.capture import Capture
 
 Rewrites = Callable[[Sequence[fx.Node]], Mapping[Any, Callable[..., Any]]]
 """A function that maps a stage's operations to their replacements, keyed by node or by node target.

@@ -15,10 +15,10 @@ from torch.utils import _pytree as pytree
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import TraceError
 from hpc_fl.models.preserve import digest
-from hpc_fl.parallel.capture import Capture, SizedTrace, capture_like
-from hpc_fl.parallel.python_state import changing_state_error
-from hpc_fl.parallel.shapes import Checked, traced_shapes_hold
-from hpc_fl.parallel.snapshots import differences
+from hpc_fl.parallel.traced.capture import Capture, SizedTrace, capture_like
+from hpc_fl.parallel.traced.python_state import changing_state_error
+from hpc_fl.parallel.traced.shapes import Checked, traced_shapes_hold
+from hpc_fl.parallel.traced.snapshots import differences
 
 _KEPT_SIZES: Final = 64
 """Each party's last batch may have another size."""

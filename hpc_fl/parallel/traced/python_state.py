@@ -18,8 +18,8 @@ import numpy as np
 from torch import Tensor, nn
 
 from hpc_fl.errors import TraceError
-from hpc_fl.parallel.restoring import TORCH_ATTRIBUTES, restored_attributes, save_generators
-from hpc_fl.parallel.snapshots import CopyCache, Snapshot, comparable, differences, layer_structure
+from hpc_fl.parallel.traced.restoring import TORCH_ATTRIBUTES, restored_attributes, save_generators
+from hpc_fl.parallel.traced.snapshots import CopyCache, Snapshot, comparable, differences, layer_structure
 
 _FRAMEWORKS: Final = frozenset(("builtins", "abc", "typing", "torch", "transformers", "peft", "hpc_fl"))
 """Installed packages that define layers, but whose variables are not a model's settings."""

@@ -21,24 +21,29 @@ from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident
 from hpc_fl.models.hub_kernels import disable_hub_kernels
-from hpc_fl.parallel.batch_sizes import trace_for_batch
-from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.cut import Layer, StageGraph, compile_stages
-from hpc_fl.parallel.loss_weights import BatchLoss
-from hpc_fl.parallel.microbatches import microbatches_of, with_default_microbatches, with_room_for_batchnorm
-from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS
-from hpc_fl.parallel.pipeline import Pipeline
-from hpc_fl.parallel.placement import place_tensors
-from hpc_fl.parallel.plan import Checkpointing, PipelineOptions, Plan
-from hpc_fl.parallel.planner import make_plan
-from hpc_fl.parallel.profile import planning_device
-from hpc_fl.parallel.randomness import seeded
-from hpc_fl.parallel.remote import RankDispatcher
+from hpc_fl.parallel.options import BatchDim, Checkpointing, PipelineOptions
 from hpc_fl.parallel.residents import retried_without_residents, room_for_residents
-from hpc_fl.parallel.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again
-from hpc_fl.parallel.samples import BatchDim, find_target_dim
-from hpc_fl.parallel.stage import Stage
-from hpc_fl.parallel.tensor_parallel import shardable, sharded
+from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.capture import Capture
+from hpc_fl.parallel.traced.cut import Layer, StageGraph, compile_stages
+from hpc_fl.parallel.traced.loss_weights import BatchLoss
+from hpc_fl.parallel.traced.microbatches import (
+    microbatches_of,
+    with_default_microbatches,
+    with_room_for_batchnorm,
+)
+from hpc_fl.parallel.traced.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS
+from hpc_fl.parallel.traced.pipeline import Pipeline
+from hpc_fl.parallel.traced.placement import place_tensors
+from hpc_fl.parallel.traced.plan import Plan
+from hpc_fl.parallel.traced.planner import make_plan
+from hpc_fl.parallel.traced.profile import planning_device
+from hpc_fl.parallel.traced.randomness import seeded
+from hpc_fl.parallel.traced.remote import RankDispatcher
+from hpc_fl.parallel.traced.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again
+from hpc_fl.parallel.traced.samples import find_target_dim
+from hpc_fl.parallel.traced.stage import Stage
+from hpc_fl.parallel.traced.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
 
 _KEPT_TRACES: Final = 8

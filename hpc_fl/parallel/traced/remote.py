@@ -18,8 +18,8 @@ from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.multidevice.forward import DeviceDispatcher, name_of, tensors_in
 from hpc_fl.core.slots import named_tensors
-from hpc_fl.parallel.messages import receive_value, send_value
-from hpc_fl.parallel.ownership import TensorOwnership
+from hpc_fl.parallel.traced.messages import receive_value, send_value
+from hpc_fl.parallel.traced.ownership import TensorOwnership
 
 _LAYERS: Final = frozenset({
     functional.linear, functional.embedding, functional.embedding_bag, functional.conv1d, functional.conv2d,
