@@ -158,11 +158,7 @@ def plan(
 ) -> None:
     """Predict each device's peak memory, and show the pipeline stages."""
     from hpc_fl.engine.assemble import MemoryPlan
-    from hpc_fl.engine.assemble.models.splitting import trace_failure_warning
-    from hpc_fl.engine.assemble.models.stages import unsharded_warning
-    from hpc_fl.parallel import display
     from hpc_fl.parallel.traced.split import host_memory_warning
-    from hpc_fl.parallel.untraced import UntracedPlan
 
     memory = MemoryPlan(load(settings), ranks)
     console = terminal(highlight=False)
@@ -183,23 +179,13 @@ def plan(
 
     if not memory.is_split:
         return
-    stages = memory.stages
-    options = stages.options
-    if isinstance(stages, UntracedPlan):
-        if warning := trace_failure_warning(stages):
-            typer.echo(warning, err=True)
-        typer.echo(f"\n{options.stages} stages without a trace, which take turns\n")
-        console.print(display.untraced_table(stages))
-        return
-
-    if warning := unsharded_warning(stages):
+    for warning in memory.split.warnings():
         typer.echo(warning, err=True)
-    typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
-    console.print(display.table(stages))
-    step = display.planned(stages)
-    advice = display.advice(stages, memory.unsplit_seconds())
-    for line in ("", *display.layers(stages), "", *display.lines(step), "", advice):
-        typer.echo(line)
+    for part in memory.split.report():
+        if isinstance(part, str):  # The console would wrap a timeline.
+            typer.echo(part)
+        else:
+            console.print(part)
 
 
 @app.command(epilog=examples("config configs/digits.yaml strategy=fedadam"))

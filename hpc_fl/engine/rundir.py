@@ -35,6 +35,7 @@ from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.overrides import set_key
+from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.core.versions import versions
@@ -377,11 +378,11 @@ def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account
 
 def _chosen_split(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
     """Return the ``stored`` kind of split and its micro-batches, where ``config`` leaves them to the run."""
-    parallel = config.parallel
-    if config.excludes_trace:
+    kind = choose_split(config).kind
+    if kind is SplitKind.UNTRACED:
         return {}
-    chosen = {"microbatches": parallel.microbatches or stored["microbatches"]}
-    if parallel.trace is None and not parallel.needs_trace:
+    chosen = {"microbatches": config.parallel.microbatches or stored["microbatches"]}
+    if kind is SplitKind.TRY_TRACE:
         chosen["trace"] = stored["trace"]
     return chosen
 

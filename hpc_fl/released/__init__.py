@@ -18,7 +18,6 @@ from hpc_fl.released.renamed import RENAMED, MovedModules
 
 _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.engine.assemble.parts": {"engine.assemble.models.model": "CASTS make_model"},
-    "hpc_fl.engine.assemble.models.stages": {"engine.assemble.models.memory": "plan_stages"},
     "hpc_fl.bench": {"cluster.netlab.lab": "NetLab"},
     "hpc_fl.build": {
         "engine.assemble": "COHORTS EXCHANGES make_codec make_dataset make_partition pick_device",

@@ -65,6 +65,14 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     "optimizers.late": {
         "optimizers.onebit.late_gradients": "noted=reported_late_elements say_late=warn_late_elements"
     },
+    "engine.assemble.models.splitting": {"engine.assemble.models.splits.choice": ""},
+    "engine.assemble.models.stages": {
+        "engine.assemble.models.memory": "",
+        "engine.assemble.models.splits.backward": "backward_of=pipeline_backward",
+        "engine.assemble.models.splits.party_ranks": "",
+        "engine.assemble.models.splits.separable_loss": "require_apart=require_separable_loss",
+        "engine.assemble.models.splits.traced": "",
+    },
     "parallel.picture": {"parallel.display": "Shown=TimelineEntry"},
     "parallel.proof": {"parallel.traced.trace_check": "require_same=require_same_gradients"},
     "parallel.shards": {"parallel.traced.tensor_parallel": "Apart=ShardedValue"},
@@ -112,7 +120,6 @@ RENAMED: Final[dict[str, str]] = {
     "engine.assemble.parts": (
         "find=import_function no_rows=empty_batch personal_of=personal_patterns takes=has_parameter"
     ),
-    "engine.assemble.models.stages": ("backward_of=pipeline_backward require_apart=require_separable_loss"),
     "engine.assemble.training.work": "steps_of_each=steps_per_party",
     "compression.backends.backend": "Checked=CheckedBackend",
     "compression.backends.bits": "Bits=BitKernels",

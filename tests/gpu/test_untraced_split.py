@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import torch
+import yaml
 from laws import batch_runs, framework_clients
 from laws.batch_runs import weights
 from torch import nn
@@ -310,6 +311,10 @@ def test_what_follows_the_gradient_is_as_in_the_unsplit_run(changes, tmp_path):
     assert not any(layer._forward_pre_hooks for layer in split.model.modules())
 
 
+def stored_split(run_dir):
+    return yaml.safe_load((run_dir / "config.yaml").read_text())["parallel"]
+
+
 def test_the_default_warns_once_with_the_line_and_a_resume_keeps_the_way(tmp_path, caplog, capfd):
     model = MODELS["branches and skips"]
     train(tmp_path / "run", model, {"stages": 2}, rounds=1)
@@ -319,16 +324,42 @@ def test_the_default_warns_once_with_the_line_and_a_resume_keeps_the_way(tmp_pat
 
     resumed = train(tmp_path / "run", model, {"stages": 2}, resume=True)
     assert len(warnings_in(caplog)) == 1
-    assert "trace: false" in (tmp_path / "run" / "config.yaml").read_text()
+    assert stored_split(tmp_path / "run")["trace"] is False
     torch.testing.assert_close(weights(resumed), weights(train(tmp_path / "whole", model)))
+
+
+def printed(capsys):
+    """The output in one line, wherever the terminal has wrapped it."""
+    return " ".join("".join(capsys.readouterr()).split())
 
 
 def test_the_header_names_the_way(tmp_path, capsys):
     telemetry = batch_runs.QUIET | {"progress": True}
     train(tmp_path / "untraced", batch_runs.mlp, UNTRACED, telemetry=telemetry, rounds=1)
-    assert "2 stages without a trace" in "".join(capsys.readouterr())
+    assert "2 stages without a trace, which take turns (parallel.trace: false)" in printed(capsys)
     train(tmp_path / "traced", batch_runs.mlp, {"stages": 2}, telemetry=telemetry, rounds=1)
-    assert "2 traced stages" in "".join(capsys.readouterr())
+    assert "2 traced stages" in printed(capsys)
+    assert stored_split(tmp_path / "traced")["trace"] is True
+
+
+def test_the_header_of_a_fallback_names_no_setting_also_after_a_resume(tmp_path, capsys):
+    telemetry = batch_runs.QUIET | {"progress": True}
+    model = MODELS["branches and skips"]
+    train(tmp_path, model, {"stages": 2}, telemetry=telemetry, rounds=1)
+    assert "which take turns (the trace has failed)" in printed(capsys)
+    train(tmp_path, model, {"stages": 2}, telemetry=telemetry, resume=True)
+    resumed_output = printed(capsys)
+    assert "which take turns" in resumed_output
+    assert "parallel.trace" not in resumed_output
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "fill_drain", "zero_bubble"])
+@pytest.mark.parametrize("trace", [False, None], ids=["chosen", "fallback"])
+def test_a_schedule_without_a_trace_gets_one_warning(schedule, trace, tmp_path, caplog):
+    parallel = {"stages": 2, "trace": trace, "schedule": schedule}
+    train(tmp_path, MODELS["branches and skips"], parallel, rounds=1)
+    of_schedule = [warning for warning in warnings_in(caplog) if f"parallel.schedule: {schedule}" in warning]
+    assert len(of_schedule) == (0 if schedule == "1f1b" else 1)
 
 
 def test_a_checkpoint_resumes_whole_traced_or_untraced(tmp_path):
@@ -354,7 +385,7 @@ def test_a_run_that_needs_a_trace_is_refused_with_the_cause_and_the_key(needs_tr
 def test_all_ranks_go_without_a_trace_if_one_cannot_be_traced(tmp_path):
     bodies = [chain, lambda net, x: chain(net, x) if x.sum() < 1e9 else x]
     result = train(tmp_path / "split", lambda: Net(bodies.pop()), {"stages": 2}, ranks=2)
-    assert "trace: false" in (tmp_path / "split" / "config.yaml").read_text()
+    assert stored_split(tmp_path / "split")["trace"] is False
     torch.testing.assert_close(weights(result), weights(train(tmp_path / "whole", partial(Net, chain))))
 
 

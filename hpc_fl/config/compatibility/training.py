@@ -7,6 +7,7 @@ from typing import Final
 
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom
+from hpc_fl.config.split_choice import choose_split
 from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE, check_options
 from hpc_fl.config.training import ResNet18, Training
 
@@ -210,13 +211,13 @@ def check_pipeline(config: RunSchema) -> Iterator[str]:
             "training.speeds: got null with parallel.stages above 1, where speeds are not measured. Give one "
             "speed per party."
         )
-    needs_trace = "parallel.trace: true" if config.parallel.trace else config.parallel.needs_trace
-    if needs_trace and config.excludes_trace:
+    split = choose_split(config)
+    if split.conflict is not None:
         instead = ""
         if training.accumulate > 1:
             instead = " With a trace, use a larger training.batch_size and more parallel.microbatches."
         yield (
-            f"{config.excludes_trace} with {needs_trace}, but the first works only in a split without a "
+            f"{split.setting} with {split.conflict}, but the first works only in a split without a "
             f"trace, and the second needs one. Remove one of them.{instead}"
         )
 

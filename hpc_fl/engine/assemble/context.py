@@ -40,10 +40,9 @@ from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notice
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
-from hpc_fl.engine.assemble.models.stages import (
-    divide_ranks,
-    require_separable_loss,
-)
+from hpc_fl.engine.assemble.models.splits.interface import Stages
+from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
+from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
 from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
 from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
@@ -63,8 +62,6 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Schedule
-from hpc_fl.parallel import Split
-from hpc_fl.parallel.untraced import UntracedSplit
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.determinism import deterministic_cudnn
@@ -133,7 +130,7 @@ class RunContext:
     why_codec: str
     schedule: Schedule | None
     online: Online
-    stages: Split | UntracedSplit | None
+    stages: Stages | None
     spans: Spans
     executors: ExecutorContext
     drawn: Cohort
@@ -291,7 +288,7 @@ def make_context(
 
 def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionScorer:
     config = context.config
-    if isinstance(context.stages, UntracedSplit):
+    if context.stages is not None:
         evaluate = context.stages.around(evaluate)
     return FunctionScorer(
         function=IsolatedFunction(evaluate, context.model, config.seed),

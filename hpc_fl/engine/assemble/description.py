@@ -16,26 +16,18 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.modes import Mode
-from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle, top_k_notices
 from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
 from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.models.devices import why_unsharded
-from hpc_fl.engine.assemble.models.splitting import trace_failure_warning
-from hpc_fl.engine.assemble.models.stages import (
-    options_with_partial_norms,
-    pipeline_notice,
-    unsharded_warning,
-)
 from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.traced.split import host_memory_warning
-from hpc_fl.parallel.untraced import UntracedSplit
 from hpc_fl.strategies import Strategy
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
@@ -91,15 +83,9 @@ def _describe_partition(context: RunContext) -> str:
 
 
 def _describe_split(context: RunContext) -> dict[str, str]:
-    stages = context.config.parallel.total
-    if context.stages is None or stages == 1:
+    if context.stages is None or context.config.parallel.total == 1:
         return {}
-    if isinstance(context.stages, UntracedSplit):
-        return {
-            "split": f"{stages} stages without a trace, which take turns ({context.config.excludes_trace})"
-        }
-    microbatches = context.stages.plan.options.microbatches
-    return {"split": f"{stages} traced stages, {microbatches} micro-batch{'es' if microbatches > 1 else ''}"}
+    return {"split": context.stages.describe()}
 
 
 def _describe_codec(context: RunContext, *, brief: bool = False) -> str:
@@ -203,25 +189,8 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
         yield f"warning: {host_memory_warning(context.build_fallback)}"
     if reason := why_unsharded(config, context.world.local_rank):
         yield f"warning: parallel.shards has no effect, because {reason}"
-    if isinstance(context.stages, UntracedSplit):
-        if warning := trace_failure_warning(context.stages.plan):
-            yield warning
-        return
-    if context.stages is not None and (warning := unsharded_warning(context.stages.plan)):
-        yield warning
-    if context.stages is not None and (notice := pipeline_notice(config, context.parties, context.stages)):
-        yield notice
-    for option in options_with_partial_norms(config):
-        yield (
-            f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "
-            "result can differ from the unsplit model's. Use parallel.stages for whole-model norms."
-        )
-    statistics = running_statistics(context.model.module) - context.model.frozen().keys()
-    if config.parallel.total > 1 and config.parallel.microbatches != 1 and statistics:
-        yield (
-            "BatchNorm normalises each micro-batch by itself. Lower parallel.microbatches for results that "
-            "are closer to those of the unsplit model."
-        )
+    if context.stages is not None:
+        yield from context.stages.notices(context.model)
 
 
 def _on_streaming(config: Config) -> Iterator[str]:

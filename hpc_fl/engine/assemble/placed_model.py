@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 
+import torch
 from torch import nn
 
 from hpc_fl.checkpoint import require_writable
@@ -25,7 +26,7 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.exchanges.host_copies import passes_through_host
 from hpc_fl.engine.assemble.exchanges.step_ahead import watching_hook
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
-from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.graphs import cache_warnings, mask_warnings
@@ -35,15 +36,13 @@ from hpc_fl.engine.assemble.models.model import (
     flatten_whole,
     undone_before_placement,
 )
-from hpc_fl.engine.assemble.models.splitting import split_model
-from hpc_fl.engine.assemble.models.stages import data_on, is_distributed
+from hpc_fl.engine.assemble.models.splits.choice import plan_split
+from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
 from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.errors import ConfigError
-from hpc_fl.parallel import Split
 from hpc_fl.parallel.residents import room_for_residents
-from hpc_fl.parallel.untraced import UntracedSplit
 
 
 @dataclass(frozen=True)
@@ -55,7 +54,7 @@ class PlacedModel:
     parties: Parties
     built: BuiltModule
     flat: FlatModel
-    stages: Split | UntracedSplit | None
+    stages: Stages | None
     identity: ModelIdentity
     before: ResumeInfo
     buffers: RunBuffers
@@ -134,31 +133,28 @@ def place_model(
         stages = None
     else:
         with undone_before_placement(built) if guards_model(config) else nullcontext():
-            flat, stages = split_model(
-                config,
-                built,
-                parties,
-                workers,
-                footprint,
-                world=declare(world, MACHINE),
-                peers=transport,
-                party=party,
-                before=before,
-            )
-        parties = data_on(parties, flat.device)
+            everyone = declare(world, MACHINE)
+            groups = [declare(group, MACHINE) for group in (transport, party) if group is not None]
+            task = SplitTask(config, built, parties, workers)
+            planned = plan_split(task, footprint, world=everyone, groups=groups, resumed=before.resumed)
+            flat, stages = planned.place(everyone, party, before)
+        parties = _data_on(parties, flat.device)
         if config.parallel.total > 1:
-            config = _with_split(config, stages)
+            parallel = config.parallel.model_copy(update=stages.settings())
+            config = config.model_copy(update={"parallel": parallel})
 
     require_writable(flat.state_dict())
     identity = ModelIdentity.of(flat, party)
     return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, buffers)
 
 
-def _with_split(config: Config, stages: Split | UntracedSplit) -> Config:
-    """Name the kind of split and its micro-batches. A resumed run keeps them, as they affect the rounding."""
-    is_traced = isinstance(stages, Split)
-    chosen = {"trace": is_traced, "microbatches": stages.plan.options.microbatches if is_traced else None}
-    return config.model_copy(update={"parallel": config.parallel.model_copy(update=chosen)})
+def _data_on(parties: Parties, device: torch.device) -> Parties:
+    """Return ``parties`` with their samples on ``device``."""
+    if parties.store.device == device:
+        return parties
+    store = parties.store.to(device)
+    judged = store if parties.judged is parties.store else parties.judged.to(device)
+    return replace(parties, store=store, judged=judged)
 
 
 def _with_parties_and_codec(

@@ -75,7 +75,6 @@ from hpc_fl.engine.session.storage import Storage, open_record_copies, open_stor
 from hpc_fl.errors import HpcFlError
 from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms
-from hpc_fl.parallel import Split, display
 from hpc_fl.parallel.untraced import remove_hooks
 from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.function import EvaluationFunction
@@ -238,8 +237,8 @@ class Session:
             self.federation.checkpointer.write_model(self._folder.model)
         if self._trace is not None:
             write_trace(self._trace, self._folder, transport)
-        if isinstance(self.context.stages, Split):
-            step = display.planned(self.context.stages.plan), display.measured(self.context.stages)
+        step = None if self.context.stages is None else self.context.stages.last_step()
+        if step is not None:
             self._recorder.emit(StagesRan(*step))
         summary = self._summary(outcome)
         self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))

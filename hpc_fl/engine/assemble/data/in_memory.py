@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.core.forward import Labelled, ModelCall
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import BatchSource, Source
@@ -52,8 +53,7 @@ def options_needing_random_access(config: Config) -> list[str]:
 
 def require_splittable_batches(config: Config, source: Source) -> None:
     """Raise ConfigError if a split needs a trace, but that would be fixed to one batch's samples."""
-    parallel = config.parallel
-    needs_trace = parallel.total > 1 and (parallel.trace or parallel.needs_trace)
+    needs_trace = config.parallel.total > 1 and choose_split(config).kind is SplitKind.TRACED
     if needs_trace and (cause := why_batches_untraceable(source)):
         advice = "Let collate_fn return tensors with the samples first, and pad and stack the targets."
         raise ConfigError(f"parallel: {TraceError(cause, advice)}")

@@ -32,6 +32,12 @@ def main_device(config: Config, local_rank: int) -> torch.device:
     return pick_device(name, device_rank(local_rank))
 
 
+def is_distributed(config: Config, workers: Workers | None) -> bool:
+    """Return whether the model's tensors are stored on more than one device or rank."""
+    devices = set() if workers is None else {device for group in workers.groups for device in group}
+    return config.parallel.party_ranks > 1 or len(devices) > 1
+
+
 def why_unsharded(config: Config, local_rank: int) -> str | None:
     """Return why ``parallel.shards`` cannot act on a model of one stage, or None if it can."""
     section = config.parallel

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from math import ceil
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import torch
 from rich.table import Table
@@ -29,18 +29,17 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
-from hpc_fl.engine.assemble.models.splitting import plan_split
-from hpc_fl.engine.assemble.models.stages import example_batch, require_party_size
+from hpc_fl.engine.assemble.models.splits.choice import plan_split
+from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
+from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
 from hpc_fl.engine.assemble.parts import personal_patterns, read_divided
 from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.assemble.training.loss import make_loss
-from hpc_fl.errors import TraceError
 from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
 from hpc_fl.parallel.traced.plan import Plan
-from hpc_fl.parallel.traced.profile import measure_layers
 from hpc_fl.parallel.untraced import UntracedPlan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.training.evaluation.measure import BATCH_BYTES
@@ -127,12 +126,16 @@ class MemoryPlan:
         return sum(real_numel(tensor) for tensor in (*trained, *averaged.values()))
 
     @cached_property
+    def split(self) -> PlannedSplit:
+        """The kind of split, with its warnings and its report."""
+        workers = self._workers or Workers.on([self._device])
+        task = SplitTask(self._config, self._built, self._parties, workers)
+        return plan_split(task, self.buffers.footprint(), world=solo())
+
+    @property
     def stages(self) -> Plan | UntracedPlan:
         """The division of the model into stages."""
-        workers = self._workers or Workers.on([self._device])
-        return plan_split(
-            self._config, self._built, self._parties, workers, self.buffers.footprint(), world=solo()
-        )
+        return self.split.plan
 
     def unsplit_seconds(self) -> float:
         """Return the time that a batch would take on one device: the sum over the layers.
@@ -140,13 +143,7 @@ class MemoryPlan:
         Raises:
             TraceError: If the model is split without a trace, whose layers are not timed.
         """
-        module = self._built.module
-        plan = _traced(self.stages)
-        layers = [cost.layer for cost in plan.costs]
-        example = example_batch(self._config, self._built, self._parties)
-        with single_layers_fit(self._device):
-            costs = measure_layers(plan.capture, layers, module, example, plan.capture.device)
-        return sum(cost.forward + cost.backward for cost in costs)
+        return self.split.unsplit_seconds()
 
     @cached_property
     def peaks(self) -> list[Peak]:
@@ -180,9 +177,6 @@ class MemoryPlan:
         """Raise ModelError if a rank would not fit even with this machine's devices to itself."""
         if not self.is_split:
             require_whole_fit(self._built.module, self.buffers.footprint(), self._device, solo())
-            return
-        if isinstance(self.stages, UntracedPlan):
-            self.stages.require_fit(self._built.module, solo())
             return
         for rank in range(self._config.parallel.party_ranks):
             self.stages.require_fit(self._built.module, rank, solo())
@@ -228,10 +222,10 @@ class MemoryPlan:
     def _forward(self, count: int) -> tuple[object, Tensor | None]:
         """Return what the module returns for ``count`` training samples, and their targets."""
         module = self._built.module
-        cast = self._config.training.autocast
+        dtype = self._config.training.autocast
         device = next(module.parameters()).device
         batch = example_of(self._parties.dataset.train, count, device)
-        with nullcontext() if cast is None else torch.autocast(device.type, getattr(torch, cast)):
+        with nullcontext() if dtype is None else torch.autocast(device.type, getattr(torch, dtype)):
             returned = self._built.trial.call(module, batch.inputs, batch.targets)
         return returned.float() if isinstance(returned, Tensor) else returned, batch.targets
 
@@ -318,13 +312,8 @@ def plan_stages(config: Config) -> tuple[Plan, float]:
     """
     plan = MemoryPlan(config)
     plan.require_fit()
-    return _traced(plan.stages), plan.unsplit_seconds()
-
-
-def _traced(plan: Plan | UntracedPlan) -> Plan:
-    if isinstance(plan, UntracedPlan):
-        raise TraceError(plan.trace_failure or "the configuration rules one out")
-    return plan
+    seconds = plan.unsplit_seconds()  # This raises without a trace.
+    return cast(Plan, plan.stages), seconds
 
 
 def _resident() -> int:

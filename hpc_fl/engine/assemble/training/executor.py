@@ -20,13 +20,11 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
-from hpc_fl.engine.assemble.models.stages import pipeline_backward
+from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.errors import ConfigError
 from hpc_fl.models.checks import linear_layer
-from hpc_fl.parallel import Split
-from hpc_fl.parallel.untraced import UntracedSplit
 from hpc_fl.privacy.dp_sgd import PrivateExecutor
 from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.packages import require_packages
@@ -38,7 +36,7 @@ from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.cocoa import Cocoa
 from hpc_fl.training.executors.function import FunctionExecutor, LocalFunction
 from hpc_fl.training.executors.hogwild import HogwildExecutor
-from hpc_fl.training.executors.loop import LoopExecutor, default_backward
+from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.objectives.objective import reads_batches
 
@@ -66,7 +64,7 @@ class ExecutorContext:
     config: Config
     store: data.PartyStore
     sizes: data.source.Int64Array
-    stages: Split | UntracedSplit | None
+    stages: Stages | None
     transport: Transport
     ledger: Ledger
     record: PrivacyRecord
@@ -183,7 +181,7 @@ def make_executor(
     context.forecast(work)
     if context.function is not None:
         function = context.function
-        if isinstance(context.stages, UntracedSplit):
+        if context.stages is not None:
             function = context.stages.around(function)
         return FunctionExecutor(model, store, work, buffers, function, as_loader=training.batches == "loader")
     if training.solver is not None:
@@ -225,12 +223,7 @@ def _gradient_executor(
     if training.executor == HogwildExecutor.name:
         return HogwildExecutor(model, store, work, buffers)
 
-    if context.stages is None:
-        backward = None
-    elif isinstance(context.stages, UntracedSplit):
-        backward = context.stages.around(default_backward(model, store, work))
-    else:
-        backward = pipeline_backward(
-            model, context.stages, work, batched=reads_batches(model, store), by_size=context.weighs_by_size
-        )
+    backward = None
+    if context.stages is not None:
+        backward = context.stages.make_backward(model, store, work, by_size=context.weighs_by_size)
     return LoopExecutor(model, store, work, buffers, backward)

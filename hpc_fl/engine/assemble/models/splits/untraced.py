@@ -1,0 +1,163 @@
+"""Plan and place a split without a trace, in which the run's usual executor trains the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.data import PartyStore
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
+from hpc_fl.engine.assemble.models.devices import is_distributed
+from hpc_fl.engine.assemble.models.fit import materialized
+from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
+from hpc_fl.engine.assemble.models.splits.interface import SplitTask
+from hpc_fl.errors import TraceError
+from hpc_fl.models.deferred import deferred_tensors
+from hpc_fl.models.preserve import ModuleState
+from hpc_fl.parallel import display
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.room import agreed_ends, room_of_stages
+from hpc_fl.parallel.untraced import UntracedPlan, UntracedSplit, make_untraced_plan
+from hpc_fl.training.determinism import restored_generators
+from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.executors.loop import Backward, default_backward
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+
+@dataclass(frozen=True)
+class PlannedUntraced:
+    """The :class:`PlannedSplit` without a trace.
+
+    Attributes:
+        task: What is split.
+        plan: The layers of each stage.
+        setting: The user's setting that rules out a trace, if one is known.
+        trace_failure: Why the model could not be traced, if that was tried first.
+    """
+
+    task: SplitTask
+    plan: UntracedPlan
+    setting: str | None = None
+    trace_failure: str | None = None
+
+    def describe(self) -> str:
+        """Return the number of stages, and why they have no trace."""
+        text = f"{self.plan.options.stages} stages without a trace, which take turns"
+        reason = self.setting if self.trace_failure is None else "the trace has failed"
+        return text if reason is None else f"{text} ({reason})"
+
+    def warnings(self) -> Iterator[str]:
+        if self.trace_failure is not None:
+            yield (
+                "warning: the model is split without a trace, so its devices take turns, which saves memory "
+                f"and no time. A pipeline needs a trace, but {self.trace_failure}. parallel.trace: false "
+                "skips this attempt."
+            )
+        schedule = self.plan.options.schedule
+        if schedule != PipelineOptions.schedule:
+            yield (
+                f"warning: parallel.schedule: {schedule} has no effect, because a split without a trace has "
+                "no micro-batches to order. Remove the setting."
+            )
+
+    def report(self) -> Iterator[str | Table]:
+        yield f"\n{self.describe()}\n"
+        yield display.untraced_table(self.plan)
+
+    def unsplit_seconds(self) -> float:
+        raise TraceError(self.trace_failure or "the configuration rules one out")
+
+    def place(
+        self, world: Transport, party: Transport | None, before: ResumeInfo
+    ) -> tuple[FlatModel, UntracedStages]:
+        config = self.task.config
+        built = self.task.built
+        self.plan.require_fit(built.module, 0, world)
+        stages = UntracedStages(self)
+        if is_distributed(config, self.task.workers):
+            stages.place(initial_values(built.module, world))
+            with stages.running():  # This trial needs weights that are not deferred.
+                built = with_changing_frozen(config, built, self.task.parties, world, before)
+            flat = _with_own_frozen(built).flatten(config, stages)
+            flat.input_device = self.plan.device_of(0)
+        else:
+            flat = flatten_whole(config, materialized(_with_own_frozen(built)), world)
+        for restore in built.restore_kernels:
+            restore()
+        stages.pin(flat.device)
+        return flat, stages
+
+
+class UntracedStages(UntracedSplit):
+    """The :class:`Stages` of a run without a trace."""
+
+    def __init__(self, planned: PlannedUntraced) -> None:
+        super().__init__(planned.task.built.module, planned.plan)
+        self._description = planned.describe()
+        self._warnings = tuple(planned.warnings())
+
+    def settings(self) -> Mapping[str, object]:
+        return {"trace": False, "microbatches": None}
+
+    def describe(self) -> str:
+        return self._description
+
+    def notices(self, model: FlatModel) -> Iterator[str]:
+        yield from self._warnings
+
+    def make_backward(
+        self, model: FlatModel, store: PartyStore, work: LocalWork, *, by_size: bool
+    ) -> Backward:
+        return self.around(default_backward(model, store, work))
+
+    def last_step(self) -> None:
+        return None
+
+
+def untraced_plan(
+    task: SplitTask, options: PipelineOptions, free: Sequence[float], groups: Sequence[Transport]
+) -> UntracedPlan:
+    """Choose the cuts for the ``free`` bytes. Every rank of ``groups`` must call this."""
+    config = task.config
+    built = task.built
+    module = built.module
+
+    def forward() -> object:
+        state = ModuleState(module)
+        device = options.devices[0]
+        dtype = config.training.autocast
+        casting = nullcontext() if dtype is None else torch.autocast(device.type, getattr(torch, dtype))
+        samples = max(task.largest_batch, built.trial.smallest_batch)
+        try:
+            with restored_generators(), casting:
+                batch = example_of(task.parties.dataset.train, samples, device)
+                batch = batch.map(torch.clone)
+                return built.trial.call(module.train(), batch.inputs, batch.targets)
+        finally:
+            state.restore()
+
+    # Only the user's functions know the activations of a model that the run never calls.
+    is_measured = config.calls_model and bool(deferred_tensors(module))
+    plan = make_untraced_plan(
+        module,
+        options,
+        room_of_stages(free, options.stages),
+        forward if is_measured else None,
+        accumulates=config.training.accumulate > 1,
+    )
+    return replace(plan, ends=agreed_ends(plan.ends, groups))
+
+
+def _with_own_frozen(built: BuiltModule) -> BuiltModule:
+    """Let each party keep the frozen parameters that ``forward`` changes, as in an unsplit run."""
+    return replace(built, trial=replace(built.trial, changing=built.trial.changing | built.changing_frozen))
