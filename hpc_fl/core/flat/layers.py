@@ -9,6 +9,7 @@ import pickle
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Mapping
+from copy import deepcopy
 from typing import Any, Final, cast
 
 import torch
@@ -34,8 +35,13 @@ class _Override:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._function(self._layer(), *args, **kwargs)
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> "_Override":
+        """Call the class's method, for a layer that copies its attributes itself, as parametrize does."""
+        layer = deepcopy(cast("nn.Module", self._layer()), memo)
+        return _Override(layer, self._name, getattr(type(layer), self._name))
+
     def __reduce__(self) -> tuple[Any, ...]:
-        """Become the class's method, for a layer that copies its attributes itself, as parametrize does."""
+        """Become the class's method, so that the pickle loads without this package."""
         return getattr, (self._layer(), self._name)
 
 
@@ -112,12 +118,7 @@ def adapt_layers(module: nn.Module, shifted: Collection[Tensor], owner: object) 
         if methods:
             methods["__reduce_ex__"] = saver.reduce
         for name, method in methods.items():
-            override_method(layer, name, method)
-
-
-def override_method(layer: nn.Module, name: str, function: Callable[..., Any]) -> None:
-    """Call ``function(layer, ...)`` for a method of one layer, until :func:`restore_layers`."""
-    vars(layer)[name] = _Override(layer, name, function)
+            vars(layer)[name] = _Override(layer, name, method)
 
 
 def silence_cudnn_warning(module: nn.Module) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, wraps
 from importlib.util import find_spec
@@ -11,11 +11,11 @@ from typing import Any, Final, ParamSpec, TypeVar
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.core.flat.layers import override_method
 from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.core.slots import Slot, UnsplitShare, named_tensors
 from hpc_fl.models.compiled import disable_compilation_of, outside_compiled_code
-from hpc_fl.models.deferred import materialize
+from hpc_fl.models.deferred import move_attributes, place_tensor
+from hpc_fl.parallel.untraced.pinning import pin_layers, unpin_layer
 from hpc_fl.parallel.untraced.plan import UntracedPlan
 from hpc_fl.parallel.untraced.turns import Turns
 
@@ -56,15 +56,13 @@ class UntracedSplit(UnsplitShare):
         """
         first = self.plan.device_of(0)
         for name, value in values:
-            tensor = Slot(self.module, name).tensor
-            tensor.grad = None
-            tensor.data = materialize(value).to(self._devices.get(name, first))
+            place_tensor(self.module, name, value, self._devices.get(name, first))
 
         # A trial pass may have left tensors in plain attributes, such as a cached mask.
         for layer in self.module.modules():
             devices = {tensor.device for tensor in named_tensors(layer).values()}
             if len(devices) == 1:
-                _move_attributes(layer, first, devices.pop())
+                move_attributes(layer, first, devices.pop())
         self._add_hooks()
 
     def _add_hooks(self) -> None:
@@ -93,9 +91,8 @@ class UntracedSplit(UnsplitShare):
             return
         module = self.module
         self._loss_device = loss_device
-        places = {Slot(module, name): device for name, device in self._devices.items()}
+        pin_layers(module, self._hooked, self._devices)
         for layer, is_container in self._hooked.items():
-            override_method(layer, "_apply", partial(_apply_in_place, places))
             if is_container:
                 disable_compilation_of(layer)
 
@@ -149,6 +146,7 @@ def remove_hooks(module: nn.Module) -> None:
     for layer in module.modules():
         if (handles := vars(layer).pop(_HANDLES, None)) is not None:
             vars(layer).pop(_DEVICE_MAP, None)
+            unpin_layer(layer)
             for handle in handles:
                 handle.remove()
 
@@ -184,37 +182,5 @@ def _reachable_tensors(module: nn.Module) -> Iterator[Tensor]:
                 )
 
 
-def _move_attributes(layer: nn.Module, source: torch.device, target: torch.device) -> None:
-    attributes = vars(layer)
-    for name, value in attributes.items():
-        if isinstance(value, Tensor) and not isinstance(value, nn.Parameter) and value.device == source:
-            attributes[name] = value.to(target)
-
-
 def _as_in_device_map(device: torch.device) -> int | str:
     return device.index if device.type == "cuda" else device.type
-
-
-def _apply_in_place(
-    places: Mapping[Slot, torch.device],
-    layer: nn.Module,
-    convert: Callable[[Tensor], Tensor],
-    recurse: bool = True,
-) -> Any:
-    """Replace a module's ``_apply``, so that ``model.to(gpu)`` puts each tensor on the device of its stage.
-
-    Training loops and frameworks call that as a matter of course, and it would gather the model on one GPU.
-    """
-    devices = {id(slot.tensor): device for slot, device in places.items()}
-    devices |= {id(slot.tensor.grad): device for slot, device in places.items() if slot.tensor.is_leaf}
-    gpus = {device for device in places.values() if device.type == "cuda"}
-
-    def convert_in_place(tensor: Tensor) -> Tensor:
-        device = devices.get(id(tensor))
-        if device is not None:
-            wanted = convert(tensor.new_empty((0,) * max(1, tensor.dim())))
-            if wanted.device != device and wanted.device in gpus:
-                return tensor.to(device, wanted.dtype)
-        return convert(tensor)
-
-    return type(layer)._apply(layer, convert_in_place, recurse)  # type: ignore[no-untyped-call]
