@@ -1,0 +1,37 @@
+"""Point from torch's errors about two devices to the manual's list of what a split cannot do."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from hpc_fl.errors import HpcFlError, SplitLimitError
+
+_DEVICE: Final = re.compile(r"\b(?:cuda:\d+|cpu)\b")
+_MISMATCH: Final = re.compile(r"same (?:device|GPU)|different (?:device|GPU)s")
+
+
+@contextmanager
+def explained_device_errors() -> Iterator[None]:
+    """Raise :class:`SplitLimitError` for an error of the block that is about tensors of two GPUs."""
+    try:
+        yield
+    except Exception as error:
+        cause = str(error).strip().partition("\n")[0].rstrip(".!")
+        if isinstance(error, HpcFlError) or not _is_about_two_gpus(cause):
+            raise
+        raise SplitLimitError(
+            f"the model is split over several devices, and an operation got tensors of two of them: {cause}. "
+            'See "Limits" in docs/cluster/parallel.md for the code that a split cannot run. Move the '
+            "operands to one device with .to(), or keep their layers in one stage with parallel.cuts."
+        ) from error
+
+
+def _is_about_two_gpus(message: str) -> bool:
+    """Return whether a message names two GPUs, or a mismatch without the CPU, which fails unsplit too."""
+    devices = set(_DEVICE.findall(message))
+    if len(devices - {"cpu"}) > 1:
+        return True
+    return "cpu" not in devices and _MISMATCH.search(message) is not None
