@@ -13,7 +13,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from math import isfinite
-from typing import Final, Literal, Self
+from typing import Literal, Self
 
 import numpy as np
 import torch
@@ -22,14 +22,13 @@ from torch import Tensor
 
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.norms import dot
-from hpc_fl.core.slots import as_bytes
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore, Request
 from hpc_fl.privacy.batches import PoissonSampler, PrivateBatch, Sampler, ShuffleSampler
+from hpc_fl.privacy.forward_writes import ForwardWrites
 from hpc_fl.privacy.mechanism import ClippedSum, GaussianMechanism
 from hpc_fl.privacy.model_guard import ModelGuard
-from hpc_fl.privacy.per_sample import Chunk, PerSampleGradients
-from hpc_fl.privacy.public_batch import run_on_public_batch
+from hpc_fl.privacy.per_sample import AroundPass, Chunk, PerSampleGradients
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord, SampleUses
 from hpc_fl.training.batching.batches import BatchPlan
 from hpc_fl.training.batching.feed import TensorFeed
@@ -149,6 +148,7 @@ class PrivateBackward:
         event = Event("sample", multiplier, "replace_one")
         self._mechanism = GaussianMechanism(norm, event, record or PrivacyRecord())
         self.guard = guard or ModelGuard(model, self._mechanism.record)
+        self.writes = ForwardWrites(model, self.guard)
         self._group: Group = None
         self._warned: set[Group] = set()
 
@@ -176,7 +176,7 @@ class PrivateBackward:
             return store.batches(Request(party, row, secrets.randbits(64)) for row in rows.numpy()[:, None])
 
         return self._release(
-            lambda: self._gradients.of_samples(read(batch.rows), self._micro_batch),
+            lambda around_pass: self._gradients.of_samples(read(batch.rows), self._micro_batch, around_pass),
             lambda: next(read(batch.rows[:1])),
             batch.divisor,
             batch.cost,
@@ -192,34 +192,21 @@ class PrivateBackward:
         return self._release(partial(self._chunks, x, y), lambda: Batch(x[:1], y[:1], 1), divisor, cost)
 
     def _release(
-        self, chunks: Callable[[], Iterable[Chunk]], example: Callable[[], Batch], divisor: int, cost: int
+        self,
+        chunks: Callable[[AroundPass], Iterable[Chunk]],
+        example: Callable[[], Batch],
+        divisor: int,
+        cost: int,
     ) -> Tensor:
         """Add the noisy sum of the clipped gradients, over ``divisor``, to ``.grad``. Return the mean loss.
 
         Args:
-            chunks: Computes the per-sample gradients and losses. It may be called twice.
+            chunks: Computes the per-sample gradients and losses. It may be called again.
             example: Returns one sample, of which only the shapes and dtypes are used.
             divisor: The public batch size.
             cost: The number of events to record.
         """
-        before = _TrainedValues(self._model)
-        total, loss = self._clipped_sum(chunks())
-
-        # A forward pass that writes to the parameters could store samples there, without any noise.
-        if before.changed():
-            # A fixed mask or a clamp writes the same values for any input, which a made-up sample shows.
-            written = _TrainedValues(self._model)
-            before.restore()
-            run_on_public_batch(lambda batch: self._model.run(batch.inputs, batch.targets), example())
-            if not written.changed():  # This time, the first sample sees the same weights as the others.
-                total, loss = self._clipped_sum(chunks())
-            # Values that differ from one pass to the next depend on the input.
-            if leaking := written.changed():
-                self.guard.report(leaking)
-                written.restore()
-            else:
-                before.restore()  # Whether the write happened would show whether the batch was empty.
-
+        total, loss = self.writes.undone(lambda around_pass: self._clipped_sum(chunks(around_pass)), example)
         (noisy,) = total.release(self._group, cost)
         parts = noisy.div_(divisor).split_with_sizes(self._sizes)
         for parameter, part in zip(self._model.parameters, parts, strict=True):
@@ -243,11 +230,11 @@ class PrivateBackward:
             loss += chunk_loss
         return total, loss
 
-    def _chunks(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
+    def _chunks(self, x: Tensor, y: Tensor, around_pass: AroundPass) -> Iterator[Chunk]:
         if self._micro_batch is None:
-            return self._gradients(x, y)
+            return self._gradients(x, y, around_pass)
         parts = zip(torch.split(x, self._micro_batch), torch.split(y, self._micro_batch), strict=True)
-        return (chunk for part in parts for chunk in self._gradients(*part))
+        return (chunk for inputs, targets in parts for chunk in self._gradients(inputs, targets, around_pass))
 
     def _warn_of_non_finite_sample(self) -> None:
         if self._group not in self._warned:
@@ -257,71 +244,6 @@ class PrivateBackward:
                 "zero. Check the party's data and the learning rate.",
                 self._group,
             )
-
-
-class _TrainedValues:
-    """A copy of a model's trainable parameters, which shows whether a forward pass has written to them."""
-
-    def __init__(self, model: FlatModel) -> None:
-        self._model = model
-        model.require_joined()  # An assignment to a parameter's .data reaches the flat tensor only here.
-        # A plain model's parameters are views of one flat tensor, which is copied and compared at once.
-        self._tensors: tuple[Tensor, ...] = (model.params,) if model.plain else model.parameters
-        self._copies = [tensor.detach().clone() for tensor in self._tensors]
-
-    def changed(self) -> list[str]:
-        """Return the names of the parameters whose values differ from the copy."""
-        self._model.require_joined()
-        if all(map(_bitwise_equal, self._tensors, self._copies)):
-            return []
-        segments = self._model.segments
-        copies = [segment.of(self._copies[0]) for segment in segments] if self._model.plain else self._copies
-        compared = zip(segments, self._model.parameters, copies, strict=True)
-        return [segment.name for segment, now, before in compared if not _bitwise_equal(now, before)]
-
-    def restore(self) -> None:
-        for tensor, saved in zip(self._tensors, self._copies, strict=True):
-            tensor.data.copy_(saved)
-
-
-class _AssignedConstraints:
-    """Applies what ``forward`` assigns to a parameter's ``.data``, such as a max-norm, on made-up samples.
-
-    The writes of real samples are undone. A constraint that lasts must therefore come from a pass that
-    happens before every gradient, whatever the batch holds.
-    """
-
-    _MOST_PASSES: Final = 8
-    """Rounding lets a projection change its own result, and a few passes end that."""
-
-    def __init__(self, model: FlatModel, example: Batch | None) -> None:
-        self._model = model
-        self._example = example
-        before = _TrainedValues(model)
-        addresses = [parameter.data_ptr() for parameter in model.parameters]
-        self._run()
-        self._assigns = addresses != [parameter.data_ptr() for parameter in model.parameters]
-        if before.changed():
-            before.restore()
-
-    def apply(self) -> None:
-        """Call a model that assigns until its parameters stay as they are."""
-        if not self._assigns:
-            return
-        for _ in range(self._MOST_PASSES):
-            before = _TrainedValues(self._model)
-            self._run()
-            if not before.changed():
-                return
-
-    def _run(self) -> None:
-        if self._example is not None:
-            run_on_public_batch(lambda batch: self._model.run(batch.inputs, batch.targets), self._example)
-
-
-def _bitwise_equal(first: Tensor, second: Tensor) -> bool:
-    """Compare values first, which is faster, and then bytes, because NaN differs from itself."""
-    return torch.equal(first, second) or torch.equal(as_bytes(first), as_bytes(second))
 
 
 class PrivateExecutor(LoopExecutor):
@@ -358,7 +280,6 @@ class PrivateExecutor(LoopExecutor):
         )
         self._settings = settings
         self._record = record
-        self._constraints: _AssignedConstraints | None = None
         self._unfinished: dict[int, SampleUses] = {}
         """The counts of parties whose round is trained in parts."""
 
@@ -381,13 +302,11 @@ class PrivateExecutor(LoopExecutor):
         else:
             on_batch = partial(backward.on_batch, *feed.store[party_id])
 
-        if self._constraints is None and samples:
-            self._constraints = _AssignedConstraints(self._model, feed.store.example(1))
-        constraints = self._constraints
+        if samples:
+            backward.writes.find_constraints(partial(feed.store.example, 1))
 
         def evaluate(step: int) -> Tensor:
-            if constraints is not None:
-                constraints.apply()
+            backward.writes.apply_constraints()
             return on_batch(sampler.draw(step))
 
         def take(stepper: LocalStepper, step: int) -> Tensor:

@@ -14,7 +14,8 @@ would let one sample move every gradient of its batch.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import groupby, islice
 from typing import Final
 
@@ -36,6 +37,9 @@ logger = logging.getLogger(__name__)
 
 Chunk = tuple[Tensor, Tensor]
 """The float32 gradients (b, trainable) of b samples in the model's flat layout, and their losses (b,)."""
+
+AroundPass = Callable[[], AbstractContextManager[None]]
+"""Gives a context for each forward and backward pass that can write to the model's parameters."""
 
 _MAX_ELEMENTS: Final = 1 << 24
 """The most elements of a chunk of per-sample gradients (64 MB). ``vmap`` briefly holds them twice."""
@@ -77,7 +81,7 @@ class PerSampleGradients:
         self._attributes = _parameter_attributes(model)
         self._vmapped = vmap(grad_and_value(self._loss_of_one), in_dims=(None, 0, 0), randomness="different")
 
-    def __call__(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
+    def __call__(self, x: Tensor, y: Tensor, around_pass: AroundPass = nullcontext) -> Iterator[Chunk]:
         """Yield the gradients and losses of the samples in order. An empty batch yields nothing."""
         if not len(x):
             return
@@ -86,11 +90,13 @@ class PerSampleGradients:
             return
         for samples, targets in zip(torch.split(x, self._chunk), torch.split(y, self._chunk), strict=True):
             # Where vmap does not support the model, each sample takes a backward pass.
-            yield self._vectorised(samples, targets) or self._one_by_one(
-                Batch(samples, targets, len(samples)).split(len(samples))
+            yield self._vectorised(samples, targets, around_pass) or self._one_by_one(
+                Batch(samples, targets, len(samples)).split(len(samples)), around_pass
             )
 
-    def of_samples(self, samples: Iterable[Batch], at_once: int | None = None) -> Iterator[Chunk]:
+    def of_samples(
+        self, samples: Iterable[Batch], at_once: int | None = None, around_pass: AroundPass = nullcontext
+    ) -> Iterator[Chunk]:
         """Like a call, for batches of one sample each.
 
         Neighbouring tensors of equal shapes are stacked. All other samples take one backward pass each.
@@ -98,16 +104,18 @@ class PerSampleGradients:
         Args:
             samples: The samples.
             at_once: The most samples that pass through the model at once. None sets no limit.
+            around_pass: Encloses each pass.
         """
         for shapes, neighbours in groupby(samples, self._stackable_shapes):
             chunk_size = self._chunk if shapes is None else at_once
             while chunk := list(islice(neighbours, chunk_size)):
                 if shapes is None:
-                    yield self._one_by_one(chunk)
+                    yield self._one_by_one(chunk, around_pass)
                 else:
                     # The inputs of all samples are concatenated, and so are their targets.
                     inputs_and_targets = zip(*(sample.tensors() for sample in chunk), strict=True)
-                    yield from self(*map(torch.cat, inputs_and_targets))
+                    x, y = map(torch.cat, inputs_and_targets)
+                    yield from self(x, y, around_pass)
 
     def _stackable_shapes(self, sample: Batch) -> list[torch.Size] | None:
         """Return the shapes of a sample (x, y) for a model that only computes logits, and otherwise None."""
@@ -153,14 +161,14 @@ class PerSampleGradients:
         outputs = functional_call(module, placed, (cast_input(module, x).unsqueeze(0),), tie_weights=False)
         return self._loss.per_sample(logits_of(outputs).float(), y.unsqueeze(0)).sum()
 
-    def _vectorised(self, x: Tensor, y: Tensor) -> Chunk | None:
+    def _vectorised(self, x: Tensor, y: Tensor, around_pass: AroundPass) -> Chunk | None:
         """Return the result of ``vmap``, or None if the model does not support it."""
         if not self._vmap_works:
             return None
         pairs = zip(self._model.segments, self._model.parameters, strict=True)
         values = {segment.name: parameter.detach() for segment, parameter in pairs}
         try:
-            with batchable_attention(x.device):
+            with around_pass(), batchable_attention(x.device):
                 grads, losses = self._vmapped(values, x, y)
         except RuntimeError as error:  # An error that is not due to vmap recurs in the plain backward pass.
             reason = str(error).partition("\n")[0]
@@ -169,28 +177,32 @@ class PerSampleGradients:
             return None
         return torch.cat([grads[name].reshape(len(x), -1).float() for name in values], 1), losses.detach()
 
+    def _is_plain(self, sample: Batch) -> bool:
+        return self._model.call.plain and sample.targets is not None and sample.rows == 1
+
     def _loss_alone(self, sample: Batch) -> Tensor:
-        """Return the loss of a batch of one sample, or zero if the loss gives that sample no weight."""
+        """Return the loss of a batch of one sample."""
         model = self._model
         targets = sample.targets
-        if model.call.plain and targets is not None and sample.rows == 1:
+        if targets is not None and self._is_plain(sample):
             return self._loss.per_sample(logits_of(model.run(sample.inputs, None)).float(), targets).sum()
-        if not loss_weight(model.call, self._loss, sample):
-            return torch.zeros((), dtype=torch.float32, device=model.device)
         return mean_loss(model.call, self._loss, model.run(sample.inputs, targets), targets)
 
-    def _one_by_one(self, samples: Sequence[Batch]) -> Chunk:
+    def _one_by_one(self, samples: Sequence[Batch], around_pass: AroundPass) -> Chunk:
         model = self._model
         parameters = self._model.parameters
         rows = torch.zeros(len(samples), model.trainable, dtype=torch.float32, device=model.device)
         columns = [segment.of(rows) for segment in model.segments]
         losses = torch.zeros(len(samples), dtype=torch.float32, device=model.device)
         for index, sample in enumerate(samples):
-            loss = self._loss_alone(sample)
-            losses[index] = loss.detach()
-            if not loss.requires_grad:  # A branch of the model has used no parameter.
+            if not self._is_plain(sample) and not loss_weight(model.call, self._loss, sample):
                 continue
-            grads = torch.autograd.grad(loss, parameters, allow_unused=True)
+            with around_pass():
+                loss = self._loss_alone(sample)
+                losses[index] = loss.detach()
+                if not loss.requires_grad:  # A branch of the model has used no parameter.
+                    continue
+                grads = torch.autograd.grad(loss, parameters, allow_unused=True)
             for column, grad in zip(columns, grads, strict=True):
                 if grad is not None:
                     column[index] = grad.to_dense() if grad.is_sparse else grad

@@ -56,9 +56,9 @@ def batches(monkeypatch):
     seen = []
     call = PrivateBackward._chunks
 
-    def watching(self, x, y):
+    def watching(self, x, y, around_pass):
         seen.append(x[:, 0].long().tolist())
-        return call(self, x, y)
+        return call(self, x, y, around_pass)
 
     monkeypatch.setattr(PrivateBackward, "_chunks", watching)
     return seen
