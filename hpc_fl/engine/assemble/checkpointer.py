@@ -28,6 +28,8 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.errors import listed
+from hpc_fl.models.deferred import gather_on_host
+from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.strategies.streams import split_into_fragments
 from hpc_fl.training.evaluation.measure import evaluation_mode, loading_weights
 
@@ -207,8 +209,10 @@ class Checkpointer:
     def release(self) -> None:
         """Detach :attr:`module` from the run. A module that was split is then on the CPU."""
         if self._host_tensors:
-            replace_tensors(self.module, self._host_tensors)
+            gather_on_host(self.module, self._host_tensors)
         self._context.model.release()
+        if self._spread:  # The Hub's kernels were fetched for a GPU.
+            disable_hub_kernels(self.module)
 
 
 def _writes_parties(context: RunContext, store: CheckpointStore | SeparateStores) -> bool:

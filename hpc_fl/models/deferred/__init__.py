@@ -13,6 +13,7 @@ from hpc_fl.models.deferred.dealing import (
     make_room,
     resident_bytes,
 )
+from hpc_fl.models.deferred.placing import gather_on_host, move_attributes, place_tensor
 from hpc_fl.models.deferred.tensor import DeferredTensor, materialize
 
 __all__ = [
@@ -20,11 +21,14 @@ __all__ = [
     "build_deferred",
     "deferred_tensors",
     "drop_residents",
+    "gather_on_host",
     "has_residents",
     "host_bytes",
     "host_memory_reason",
     "keep_resident",
     "make_room",
     "materialize",
+    "move_attributes",
+    "place_tensor",
     "resident_bytes",
 ]

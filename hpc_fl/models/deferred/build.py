@@ -19,9 +19,11 @@ from hpc_fl.core.slots import named_tensors, named_weights
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import HpcFlError
 from hpc_fl.models.compiled import disable_compilation
+from hpc_fl.models.deferred.attached import moves_itself, with_attached
 from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
 from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
 from hpc_fl.models.deferred.operators import Operator, tensors_in
+from hpc_fl.models.deferred.placing import owner_of, place_tensor
 from hpc_fl.models.deferred.storage import DeferredStorage, value_of
 from hpc_fl.models.deferred.tensor import DATA, DeferredTensor, assign_data, materialize
 from hpc_fl.models.hub_kernels import disable_hub_kernels
@@ -66,11 +68,11 @@ def build_deferred(
 
     disable_compilation(module)  # The compiler cannot work with deferred tensors.
     disable_hub_kernels(module)
-    _defer_weights(module)
+    _defer_weights(module, device)
     _materialize_other_tensors(module)
     for layer in module.modules():
         if any(map(is_lazy, layer.parameters(recurse=False))):
-            _defer_after_first_call(layer)
+            _defer_after_first_call(layer, device)
     module._apply(lambda tensor: tensor.to(device, dtype if tensor.is_floating_point() else None))  # type: ignore[no-untyped-call]
     return module, reason or host_memory_reason(module)
 
@@ -136,28 +138,36 @@ def _loading_in_this_thread() -> Iterator[None]:
             os.environ.pop(_SYNCHRONOUS_LOADING, None)
 
 
-def _defer_weights(module: nn.Module) -> None:
+def _defer_weights(module: nn.Module, device: torch.device) -> None:
     """Turn the weights that still own data into deferred tensors backed by a file or by host memory."""
-    for weight in named_weights(module).values():
+    for name, weight in named_weights(module).items():
         if is_lazy(weight) or not is_dense(weight.data):
             continue
-        if isinstance(weight, DeferredTensor):
-            value = weight.deferred_storage.snapshot(copy=False)
-            nbytes = weight.deferred_storage.nbytes
-        else:
-            data = weight.untyped_storage()
-            value = value_of(data, copy=False)
-            nbytes = data.nbytes()
-        storage = DeferredStorage(value, nbytes, weight.device)
-        assign_data(weight, DeferredTensor.over(storage, Geometry.of(weight)))
+        layer = owner_of(module, name)
+        if moves_itself(weight):  # Its ``to`` may quantise it, and is out of reach once it is deferred.
+            place_tensor(module, name, weight, device)
+        with with_attached(layer, weight):
+            _defer(weight)
 
 
-def _defer_after_first_call(layer: nn.Module) -> None:
+def _defer(weight: Tensor) -> None:
+    if isinstance(weight, DeferredTensor):
+        value = weight.deferred_storage.snapshot(copy=False)
+        nbytes = weight.deferred_storage.nbytes
+    else:
+        data = weight.untyped_storage()
+        value = value_of(data, copy=False)
+        nbytes = data.nbytes()
+    storage = DeferredStorage(value, nbytes, weight.device)
+    assign_data(weight, DeferredTensor.over(storage, Geometry.of(weight)))
+
+
+def _defer_after_first_call(layer: nn.Module, device: torch.device) -> None:
     """Move a lazy layer's weights to host memory once they exist, so that they do not fill the device."""
 
     def defer(*_: object) -> None:
         handle.remove()
-        _defer_weights(layer)
+        _defer_weights(layer, device)
 
     handle = layer.register_forward_hook(defer)
 

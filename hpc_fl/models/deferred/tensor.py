@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.models.deferred.graph import Geometry, evaluate
 from hpc_fl.models.deferred.operators import Operator
@@ -16,6 +17,8 @@ from hpc_fl.models.deferred.storage import DeferredStorage
 
 DATA: Final[Any] = vars(torch._C.TensorBase)["data"]
 """The descriptor of ``Tensor.data``."""
+_PLAIN_CLASS: Final = "_hpc_fl_plain_class"
+"""The attribute in which a deferred parameter remembers a subclass of ``nn.Parameter`` that it was."""
 
 
 @contextmanager
@@ -102,7 +105,11 @@ class DeferredTensor(Tensor):
         with unrecorded():
             storage = DeferredStorage(source.snapshot(), source.nbytes, source.device, source.residents)
         if isinstance(self, nn.Parameter):  # torch copies neither a parameter's aliasing nor its attributes.
-            return nn.Parameter(self.over(storage, Geometry.of(self)), self.requires_grad)
+            parameter = nn.Parameter(self.over(storage, Geometry.of(self)), self.requires_grad)
+            if _PLAIN_CLASS in vars(self):  # A subclass needs its attributes.
+                memo[id(self)] = parameter
+                vars(parameter).update(deepcopy(_own_attributes(self), memo))
+            return parameter
         copied = self.over(memo.setdefault(id(source), storage), Geometry.of(self))
         vars(copied).update(deepcopy(vars(self), memo))
         return copied.requires_grad_(self.requires_grad)
@@ -114,7 +121,8 @@ class DeferredTensor(Tensor):
 def assign_data(tensor: Tensor, value: Tensor) -> None:
     """Implement ``tensor.data = value`` where either side is deferred.
 
-    The Python object keeps its identity, attributes and hooks, so ties and other references stay valid.
+    The Python object keeps its identity, attributes and hooks, so ties and other references stay valid. A
+    subclass of ``nn.Parameter`` gets its class back with its data.
     """
     if isinstance(tensor, DeferredTensor) and isinstance(value, DeferredTensor):
         with unrecorded():
@@ -127,9 +135,11 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
     is_parameter = isinstance(tensor, nn.Parameter)
     trainable = tensor.requires_grad
     other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
-    attributes = {
-        key: item for key, item in vars(tensor).items() if key not in ("deferred_storage", "_is_param")
-    }
+    attributes = _own_attributes(tensor)
+    if not isinstance(value, DeferredTensor):
+        other.__class__ = attributes.pop(_PLAIN_CLASS, type(other))
+    elif is_parameter and type(tensor) is not nn.Parameter and not is_lazy(tensor):
+        attributes[_PLAIN_CLASS] = type(tensor)
 
     # torch.utils.swap_tensors rejects weakly referenced tensors, such as the weights of nn.LSTM.
     torch._C._swap_tensor_impl(tensor, other)
@@ -138,6 +148,16 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
         if hooks := getattr(tensor, name):
             setattr(tensor, name, hooks)  # The setter registers the hooks with the new implementation.
+
+
+def _own_attributes(tensor: Tensor) -> dict[str, Any]:
+    return {key: item for key, item in vars(tensor).items() if key not in ("deferred_storage", "_is_param")}
+
+
+def plain_class(tensor: Tensor) -> type[Tensor]:
+    """Return the class of a tensor, or the subclass of ``nn.Parameter`` that it had before it was deferred."""
+    remembered: type[Tensor] = vars(tensor).get(_PLAIN_CLASS, type(tensor))
+    return remembered
 
 
 def materialize(tensor: Tensor) -> Tensor:

@@ -6,8 +6,8 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.core.multidevice.layers import split_rows
-from hpc_fl.core.slots import Slot, replace_tensors
-from hpc_fl.models.deferred import materialize
+from hpc_fl.core.slots import replace_tensors
+from hpc_fl.models.deferred import materialize, place_tensor
 from hpc_fl.parallel.traced.pipeline import Pipeline
 
 
@@ -31,14 +31,12 @@ def place_tensors(
     replaced: dict[str, Tensor] = {}
     for name, value in values:
         stage = stage_of.get(name, pipeline.local_stages[0])
-        tensor = Slot(module, name).tensor
         if name in exclusive and name not in stage_of and pipeline.owner[name] != pipeline.rank:
             replaced[name] = torch.empty(value.shape, dtype=value.dtype, device="meta")
         elif name in sharded:
             replaced[name] = split_rows(materialize(value), stage.devices)
         else:
-            tensor.grad = None
-            tensor.data = materialize(value).to(stage.device)
+            place_tensor(module, name, value, stage.device)
     replace_tensors(module, replaced)
     for stage in pipeline.local_stages:
         # A stage that lists a device twice cannot store a shard of its weights on each.
