@@ -1,4 +1,4 @@
-"""Selects torch's fused Adam, and keeps the conditions that a fused step needs but does not check.
+"""Selects torch's fused Adam for the built-in loop, and keeps the conditions that any fused step needs.
 
 A fused step reads each element once and needs no temporaries. Its kernel walks through the memory of a
 parameter, its gradient and its state side by side. On the CPU, it is silently wrong if their layouts differ.
@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import increment_version
@@ -16,6 +17,8 @@ from hpc_fl.core.multidevice import MultiDeviceTensor, parts_of
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _TENSOR_TYPES: Final = (Tensor, nn.Parameter, MultiDeviceTensor)
+_SWITCHES: Final = ("amsgrad", "maximize", "nesterov")
+"""The arguments of torch's fused kernels that must be booleans."""
 
 
 def is_fused_by_default(name: str, options: Mapping[str, Any]) -> bool:
@@ -25,13 +28,33 @@ def is_fused_by_default(name: str, options: Mapping[str, Any]) -> bool:
 
 
 def fuse(optimizer: torch.optim.Optimizer) -> None:
-    """Fuse the groups that are fused by default, and guard all fused groups. Call this before a step."""
+    """Fuse the groups that are fused by default. Call this before the first step."""
     for group in optimizer.param_groups:
         if is_fused_by_default(type(optimizer).__name__, group) and all(map(_is_fusable, group["params"])):
             group["fused"] = True
-    if any(group.get("fused") for group in optimizer.param_groups):
-        optimizer.register_step_pre_hook(_before_step)
-        optimizer.register_step_post_hook(_mark_as_changed)
+        else:
+            unset_false_fused(group)
+
+
+def unset_false_fused(options: dict[str, Any]) -> None:
+    """Let ``fused=false`` select torch's default step. Torch itself would also turn ``foreach`` off."""
+    if "fused" in options and not options["fused"]:
+        options["fused"] = None
+
+
+def has_fused_group(value: object) -> bool:
+    """Return whether nested lists and dictionaries hold a fused parameter group of an optimiser."""
+    if isinstance(value, Mapping):
+        if "params" in value and isinstance(value.get("fused"), int) and value["fused"]:
+            return True
+        return any(map(has_fused_group, value.values()))
+    return isinstance(value, list | tuple) and any(map(has_fused_group, value))
+
+
+def guard_fused_steps(optimizer: torch.optim.Optimizer) -> None:
+    """Register the hooks that make the steps of fused groups right. They leave other groups alone."""
+    optimizer.register_step_pre_hook(_before_step)
+    optimizer.register_step_post_hook(_mark_as_changed)
 
 
 def _is_fusable(parameter: Tensor) -> bool:
@@ -46,12 +69,25 @@ def _before_step(
     optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     """Match the layouts now, or after the step's closure, which makes the gradients. Return new arguments."""
+    _convert_options(optimizer)
     if callable(kwargs.get("closure")):
         return args, kwargs | {"closure": partial(_call_and_match, kwargs["closure"], optimizer)}
     if len(args) > 1 and callable(args[1]):  # The first argument is the optimiser.
         return (optimizer, partial(_call_and_match, args[1], optimizer), *args[2:]), kwargs
     _match_layouts(optimizer)
     return None
+
+
+def _convert_options(optimizer: torch.optim.Optimizer) -> None:
+    """Give the options of fused groups Python's types. An unfused step also takes 1 for True, and arrays."""
+    for group in optimizer.param_groups:
+        if not group.get("fused"):
+            continue
+        for name in optimizer.defaults.keys() & group.keys():
+            if name in _SWITCHES:
+                group[name] = bool(group[name])
+            elif isinstance(group[name], np.ndarray) and group[name].size == 1:
+                group[name] = group[name].item()
 
 
 def _call_and_match(closure: Callable[[], object], optimizer: torch.optim.Optimizer) -> object:

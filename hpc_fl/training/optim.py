@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
 from itertools import pairwise, zip_longest
 from statistics import fmean
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +19,10 @@ from torch.optim.sgd import sgd
 
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.errors import ModelError
-from hpc_fl.training.fusion import fuse
+from hpc_fl.training.fusion import fuse, guard_fused_steps, has_fused_group, unset_false_fused
 from hpc_fl.training.lr_schedule import Scheduled, ScheduleTable
+
+_Parameters: TypeAlias = Sequence[Tensor] | Sequence[dict[str, Any]]
 
 
 @dataclass(eq=False)
@@ -194,26 +196,26 @@ class OptimizerSpec:
     def stepper(
         self, parameters: Sequence[Tensor], lr: float, hidden: Sequence[bool] = (), names: Iterable[str] = ()
     ) -> Stepper:
-        """Create the optimiser like :meth:`make`, but use the faster-starting :class:`Sgd` where possible.
+        """Create the optimiser like :meth:`make_fused`, or the faster-starting :class:`Sgd` where possible.
 
         With ``rest``, ``hidden`` marks the parameters of this optimiser, and ``rest`` gets the others.
         With ``groups``, each parameter gets the options of all patterns that match its entry of ``names``.
         """
         lr = max(lr, 0.0)  # Only a schedule may make a rate negative, in set_rate.
         if self.groups:
-            return self.make(self._grouped(parameters, names, lr), lr)
+            return self.make_fused(self._grouped(parameters, names, lr), lr)
         if self.rest is not None:
             parts: dict[bool, list[Tensor]] = {True: [], False: []}  # a rank may have only one of them
             for parameter, is_hidden in zip(parameters, hidden, strict=True):
                 parts[is_hidden].append(parameter)
             hidden_lr, rest_lr = self._group_rates(lr)
             return Combined(
-                self.make([{"params": parts[True]}], hidden_lr),
-                self.rest.make([{"params": parts[False]}], rest_lr),
+                self.make_fused([{"params": parts[True]}], hidden_lr),
+                self.rest.make_fused([{"params": parts[False]}], rest_lr),
             )
         if self.name == "SGD" and self.options.keys() <= _OWN_SGD:
             return Sgd(parameters, **{**self.options, "lr": lr})
-        return self.make(parameters, lr)
+        return self.make_fused(parameters, lr)
 
     def options_of(self, name: str) -> dict[str, Any]:
         """Return the options of the groups that a parameter is in. Raises ModelError if they conflict."""
@@ -251,17 +253,39 @@ class OptimizerSpec:
         return [replace(self, options=options, groups={}) for options in variants]
 
     def make(
-        self, parameters: Sequence[Tensor] | Sequence[dict[str, Any]], lr: float | None = None
+        self, parameters: _Parameters, lr: float | None = None, saved: object = None
     ) -> torch.optim.Optimizer:
-        """Create the optimiser for ``parameters``, with its learning rate replaced by ``lr`` if given.
+        """Create torch's own optimiser for the user's code, with its rate replaced by ``lr`` if given.
+
+        It gets hooks only if it is fused, or if ``saved`` holds the ``state_dict`` of a fused optimiser:
+        loading that fuses this one too.
+        """
+        options = dict(self.options)
+        unset_false_fused(options)
+        optimizer = self._construct(parameters, options, lr)
+        if has_fused_group([optimizer.param_groups, saved]):
+            guard_fused_steps(optimizer)
+        return optimizer
+
+    def make_fused(self, parameters: _Parameters, lr: float) -> torch.optim.Optimizer:
+        """Create the optimiser of the built-in loop, at the rate ``lr``.
 
         Adam and AdamW are fused where torch supports that, unless the options set ``fused`` or ``foreach``.
         """
-        options = dict(self.options) if lr is None else {**self.options, "lr": max(lr, 0.0)}
+        optimizer = self._construct(parameters, self.options, lr)
+        fuse(optimizer)
+        if has_fused_group(optimizer.param_groups):
+            guard_fused_steps(optimizer)
+        return optimizer
+
+    def _construct(
+        self, parameters: _Parameters, options: Mapping[str, Any], lr: float | None
+    ) -> torch.optim.Optimizer:
+        if lr is not None:
+            options = {**options, "lr": max(lr, 0.0)}
         optimizer_class = _MultiDeviceLbfgs if self.searches else getattr(torch.optim, self.name)
         optimizer = optimizer_class(parameters, **options)
         assert isinstance(optimizer, torch.optim.Optimizer)
-        fuse(optimizer)
         return optimizer
 
     def learning_rate(self, round_: int, step: int | None = None) -> float:

@@ -52,8 +52,11 @@ class LocalContext:
     _optimizer: OptimizerSpec = field(repr=False)
 
     def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
-        """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``."""
-        optimizer = self._optimizer.make(list(parameters), self.learning_rate)
+        """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``.
+
+        It is torch's own class, and is fused only if ``training.optimizer`` or a group sets ``fused``.
+        """
+        optimizer = self._optimizer.make(list(parameters), self.learning_rate, saved=self.state)
         self._optimizer.set_momentum(optimizer, self.round)
         return optimizer
 

@@ -228,7 +228,7 @@ class RowGroup:
             return
         leaf = values.detach().requires_grad_()
         leaf.grad = self.grads[: self.width]
-        self._optimizer = self.work.optimizer.make([leaf], self._lr)
+        self._optimizer = self.work.optimizer.make_fused([leaf], self._lr)
         if old is not None:
             for state in list(old.state.values()):
                 # State for each element, such as momentum, is cut to the rows. A step count is kept whole.

@@ -179,7 +179,8 @@ class RunBuffers:
         training = self.config.training
         options = self.config.training.optimizer.options()
         name = training.optimizer.name
-        if options.get("fused") or is_fused_by_default(name, options):
+        # Only the built-in loop fuses by default. A local training function gets torch's default step.
+        if options.get("fused") or (training.local is None and is_fused_by_default(name, options)):
             return 0, 0
         decay = bool(options.get("weight_decay")) and name != "AdamW"
         adaptive = name not in ("SGD", "ASGD", "Adafactor")

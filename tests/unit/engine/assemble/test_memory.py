@@ -88,6 +88,17 @@ def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:
     assert between_steps(transforms=[{"name": "clip", "norm": 1.0}]) == between_steps() + 2 * PARTIES
 
 
+def test_the_plan_counts_the_temporaries_of_a_local_functions_unfused_adam() -> None:
+    def step_copies(local: str | None, **options: Any) -> float:
+        chosen = config(parties=2, training={"steps": 2, "optimizer": {"name": "AdamW", **options}})
+        on_gpu = replace(assemble.MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
+        training = chosen.training.model_copy(update={"local": local})
+        return replace(on_gpu, config=chosen.model_copy(update={"training": training})).footprint().step
+
+    assert step_copies(None) == step_copies("module:function", fused=True) == 0
+    assert step_copies("module:function") == step_copies(None, fused=False) == 1
+
+
 def test_a_gpus_rank_counts_only_the_host_copies_that_it_makes() -> None:
     chosen = config(parties=2, rounds=2, strategy="diloco", training={"optimizer": "AdamW"})
     on_gpu = replace(assemble.MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
