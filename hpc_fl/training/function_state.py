@@ -28,7 +28,9 @@ def pack_state(state: Mapping[Any, Any], devices: Sequence[torch.device]) -> dic
     def describe(value: Any) -> Any:
         """Return a plain value as it is, and anything else as [kind, content]. Tensors go to ``tensors``."""
         if isinstance(value, Tensor) and value.is_sparse:  # such as SGD's momentum of a sparse embedding
-            return ["sparse", list(map(describe, (value._indices(), value._values(), list(value.shape))))]
+            coalesced = value.detach().coalesce()  # Each step appends its rows to the momentum.
+            parts = coalesced.indices(), coalesced.values(), list(value.shape)
+            return ["sparse", list(map(describe, parts))]
         if isinstance(value, Tensor):
             name = str(len(tensors))
             tensors[name] = value.detach().to("cpu", copy=True).contiguous()

@@ -21,16 +21,18 @@ _INDICES: Final = ".sparse_indices"
 def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
     """Return the optimiser's state tensors, not copies, under keys such as "0.exp_avg" (leaf index, name).
 
-    All are dense, as checkpoints and messages need. The momentum of a sparse embedding becomes two tensors.
+    All are dense, as checkpoints and messages need. The momentum of a sparse embedding becomes two tensors,
+    and is coalesced, because each step appends its rows. That rounds, so call this whether or not a
+    checkpoint follows.
     """
     tensors = {}
     for index, leaf in enumerate(leaves):
         for name, value in stepper.state.get(leaf, {}).items():
             key = f"{index}.{name}"
             if isinstance(value, Tensor) and value.is_sparse:
-                # Coalescing would change the order of later sums, and so their rounding.
-                tensors[key] = value._values()
-                tensors[key + _INDICES] = value._indices()
+                coalesced = value.coalesce()
+                tensors[key] = coalesced.values()
+                tensors[key + _INDICES] = coalesced.indices()
             elif value is not None:
                 tensors[key] = value
     return tensors

@@ -147,6 +147,22 @@ def test_sparse_momentum_is_saved_and_resumes_exactly(tmp_path, setting, local):
     assert_same_weights(whole, dense, atol=1e-5)
 
 
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("setting", "local"), [("training.keep_optimizer=true", None), ("strategy=fedavg", keeps_momentum)]
+)
+def test_saved_sparse_momentum_stops_growing_and_ignores_the_checkpoints(tmp_path, setting, local):
+    def trained(every):
+        settings = setting, MOMENTUM, "rounds=3", f"checkpoint.every={every}"
+        return train(tmp_path / str(every), *settings, dataset=TEXTS, local=local, model=sparse_model)
+
+    often = trained(every=1)
+    sizes = [file.stat().st_size for file in often.run_dir.glob("checkpoints/*/parties-*")]
+    assert len(sizes) > 1
+    assert len(set(sizes)) == 1
+    assert_same_weights(often, trained(every=3))
+
+
 @pytest.mark.parametrize("settings", [[], ["evaluate={monitor: wer, mode: min}"], ["exchange.topology=ring"]])
 def test_a_resume_does_not_evaluate_the_untrained_model(tmp_path, settings):
     rounds = []
