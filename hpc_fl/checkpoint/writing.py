@@ -5,9 +5,8 @@ one thread writes them and another hashes them. Only a few chunks are in flight 
 """
 
 import hashlib
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -117,12 +116,7 @@ def _hand_over(
 
 
 def _append(file: BinaryIO, chunks: Sequence[Chunk]) -> None:
-    """Write the chunks, and let the disk begin with them, so that the final sync has little left to do."""
-    start = file.tell()
     file.writelines(chunks)
-    # Linux starts to write back the range's changed pages, and does not wait for them.
-    with suppress(OSError):
-        os.posix_fadvise(file.fileno(), start, file.tell() - start, os.POSIX_FADV_DONTNEED)
 
 
 def _batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:

@@ -1,6 +1,7 @@
 """Files are written and hashed side by side, with only a few chunks in memory."""
 
 import hashlib
+import os
 import threading
 from types import SimpleNamespace
 
@@ -17,6 +18,14 @@ LARGE = bytes(writing._BATCH_BYTES)
 
 def threads():
     return [thread for thread in threading.enumerate() if thread.name == "checkpoint"]
+
+
+def test_no_page_is_sent_while_it_is_half_written(tmp_path, monkeypatch):
+    """On NFS and Lustre, the next write would wait for the server."""
+    advice = []
+    monkeypatch.setattr(os, "posix_fadvise", lambda *arguments: advice.append(arguments))
+    writing.write_files({tmp_path / "file": [b"header", LARGE, LARGE]})
+    assert not advice
 
 
 def test_each_record_describes_its_file(tmp_path):
