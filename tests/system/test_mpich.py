@@ -10,6 +10,8 @@ from support.jobs import PYTEST, ROOT, run
 from system.small_run import SMALL
 from system.test_mpirun import files_of
 
+from hpc_fl.comm.launch.horovodrun import extract_horovodrun_options
+
 TIME_LIMIT = 120.0
 FILES = ("tests/parallel/test_transport.py", *files_of("window", "pairwise", "training"))
 LAWS = (
@@ -56,3 +58,16 @@ def test_fedasync_with_a_server_rank_works_under_mpich(mpich: Path, tmp_path: Pa
     settings = "strategy=fedasync", "comm.servers=1", "exchange.codec=onebit", "rounds=6"
     output = under(mpich, "-m", "hpc_fl", "train", *SMALL, *settings, f"runs={tmp_path}")
     assert "completed, 6 rounds" in output
+
+
+def test_each_ranks_output_is_written_into_an_existing_folder(mpich: Path, tmp_path: Path) -> None:
+    logs = tmp_path / "100% logs"
+    logs.mkdir()
+    given, _ = extract_horovodrun_options(["--output-filename", str(logs)], ())
+    program = "sh", "-c", "echo stdout $PMI_RANK; echo stderr $PMI_RANK >&2"
+    command = [str(mpich / "bin" / "mpiexec"), "-n", "2", *given.for_hydra(), *program]
+    code, output = run(command, seconds=TIME_LIMIT)
+    assert code == 0, output
+    for rank in range(2):
+        for stream in ("stdout", "stderr"):
+            assert (logs / f"rank.{rank}.{stream}").read_text() == f"{stream} {rank}\n"

@@ -3,9 +3,11 @@
 Like the rest of the launcher, it imports only the standard library.
 """
 
+import os
 import shlex
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from hpc_fl.errors import ConfigError
@@ -35,6 +37,7 @@ class OptionTranslation:
 _NIC: Final = OptionTranslation(
     mpirun="--mca btl_tcp_if_include {}", hydra="-iface {}", variable="NCCL_SOCKET_IFNAME={}"
 )
+_OUTPUT: Final = OptionTranslation(mpirun="--output-filename {}", hydra="-outfile-pattern {}")
 _CHECKS: Final = OptionTranslation(alone=True, refused="hpc-fl doctor shows what this machine has")
 _JOINING: Final = OptionTranslation(
     refused="hosts are not discovered or retried; use --elastic, and add workers with --spares or --join"
@@ -64,7 +67,7 @@ _OPTIONS: Final[Mapping[str, OptionTranslation]] = {
     "--start-timeout": OptionTranslation(ssh="-o ConnectTimeout={}"),
     "--network-interface": _NIC,
     "--network-interfaces": _NIC,
-    "--output-filename": OptionTranslation(mpirun="--output-filename {}", hydra="-outfile-pattern {}"),
+    "--output-filename": _OUTPUT,
     "--prefix-output-with-timestamp": OptionTranslation(mpirun="--timestamp-output", alone=True),
     "--mpi-args": OptionTranslation(mpirun="{words}", hydra="{words}"),
     "--binding-args": OptionTranslation(mpirun="{words}", hydra="{words}"),
@@ -126,7 +129,11 @@ class HorovodrunOptions:
             self.mpirun_only.append(name)
 
     def for_hydra(self) -> list[str]:
-        """Return the arguments for Hydra, the mpirun of MPICH. Raises ConfigError if it lacks an option."""
+        """Return the arguments for Hydra, the mpirun of MPICH, and create the folder for the ranks' output.
+
+        Raises:
+            ConfigError: If Hydra lacks an option, or the folder cannot be created.
+        """
         arguments: list[str] = []
         for name, value in self.given:
             option = _OPTIONS[name]
@@ -134,8 +141,31 @@ class HorovodrunOptions:
                 raise ConfigError(f"{name}: only Open MPI's mpirun has this, and yours is Hydra. Remove it.")
             if option is _NIC and "," in value:
                 raise ConfigError(f"{name}: got {value!r}, but your mpirun, Hydra, takes one interface.")
-            arguments += shlex.split(option.hydra.format(shlex.quote(value), words=value))
+            if option is _OUTPUT and _names_folder(value):
+                arguments += _hydra_output_into(Path(value))
+            else:
+                arguments += shlex.split(option.hydra.format(shlex.quote(value), words=value))
         return arguments
+
+
+def _names_folder(name: str) -> bool:
+    """Return whether ``--output-filename`` names a folder, as in horovodrun, and not a file or a pattern."""
+    path = Path(name)
+    if os.path.exists(path):  # noqa: PTH110 - Path.exists raises PermissionError
+        return path.is_dir()
+    return "%" not in name and (name.endswith("/") or not path.suffix)
+
+
+def _hydra_output_into(folder: Path) -> list[str]:
+    """Create a folder, which Hydra would not do, and return the arguments that put the output in it."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(
+            f"--output-filename: cannot create the folder {folder}: {error.strerror}. Name another one."
+        ) from error
+    stem = str(folder).replace("%", "%%") + "/rank.%r"
+    return ["-outfile-pattern", f"{stem}.stdout", "-errfile-pattern", f"{stem}.stderr"]
 
 
 def extract_horovodrun_options(

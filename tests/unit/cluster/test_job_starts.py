@@ -99,8 +99,33 @@ def test_hydra_gets_its_own_flags_for_horovodruns_options(version, monkeypatch):
         given, _ = extract_horovodrun_options(words.split(), ())
         return mpirun.run_program(2, ["true"], [], given, as_horovod=False, elastic=False)
 
-    translated = flags("--network-interface lo --output-filename logs --mpi-args=-l")
-    assert translated == "-iface lo -outfile-pattern logs -l"
+    translated = flags("--network-interface lo --output-filename log.%r --mpi-args=-l")
+    assert translated == "-iface lo -outfile-pattern log.%r -l"
     for words in ("--prefix-output-with-timestamp", "--network-interfaces lo,eth0"):
         with pytest.raises(ConfigError, match="Hydra"):
             flags(words)
+
+
+def hydra_output(name):
+    return extract_horovodrun_options(["--output-filename", name], ())[0].for_hydra()
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("name", ["logs", "old.1", "new", "new/deeper", "new.1/"])
+def test_hydra_writes_each_ranks_output_into_a_folder(name, tmp_path):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "old.1").mkdir()
+    stem = tmp_path / name / "rank.%r"
+    expected = ["-outfile-pattern", f"{stem}.stdout", "-errfile-pattern", f"{stem}.stderr"]
+    assert hydra_output(f"{tmp_path}/{name}") == expected
+    assert stem.parent.is_dir()
+
+
+def test_hydra_still_takes_a_file_or_a_pattern_for_the_output(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "file").touch()
+    for name in ("file", "out.log", "rank%r"):
+        assert hydra_output(name) == ["-outfile-pattern", name]
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]
+    with pytest.raises(ConfigError, match="cannot create the folder file/logs"):
+        hydra_output("file/logs")
