@@ -105,6 +105,14 @@ def test_the_sample_does_not_depend_on_the_ranks_and_the_records_keep_their_keys
     assert len(evaluated) == len(TOKENS)
 
 
+def test_under_gossip_the_notice_counts_the_parties_behind_each_score(tmp_path):
+    work = {"training": {"steps": 1, "batch_size": 60, "executor": "loop"}, "cohort": "all"}
+    _, evaluated, _ = train(solo(), tmp_path, "on demand", rounds=1, parties=20, **work, **GOSSIP)
+    assert sum(number >= 200 for number in evaluated) == 15 * 8
+    notice = "15 parties, each on at most 8 of its own samples, and each party on at most 15 samples of the"
+    assert notice in (tmp_path / "events.jsonl").read_text()
+
+
 def test_a_given_number_of_samples_holds_for_every_party(tmp_path):
     _, evaluated, _ = train(solo(), tmp_path, rounds=1, evaluate={"samples": 3})
     assert len(evaluated) == 200 + 20 * 3

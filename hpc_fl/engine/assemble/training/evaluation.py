@@ -306,14 +306,12 @@ def _party_score_notices(context: RunContext) -> Iterator[str]:
     scoring = plan_party_scoring(context)
     # Unnamed parties of a regression have no score, unless they have models of their own.
     has_scores = context.work.loss.classifies or judged.names or config.mode is Mode.GOSSIP
-    limits_test_set = scoring.test_sample is not None and scoring.test_sample.of_test_set
-    sample = scoring.test_sample if limits_test_set else scoring.sample  # The former is the larger.
+    limits = scoring.describe_limits()
     if config.evaluate.parties and judged.on_demand and not scoring.enabled:
         yield "parties are not scored on their training samples (evaluate.parties): rounds read few"
-    elif sample is not None and has_scores:
-        scope = "each party" if sample.parties is None else f"{len(sample.parties)} parties, each"
+    elif limits and has_scores:
         yield (
-            f"the parties' scores come from a fixed sample: {scope} on at most {sample.size} samples. "
+            f"the parties' scores come from a fixed sample: {limits}. "
             "evaluate.samples sets another number, or all."
         )
 

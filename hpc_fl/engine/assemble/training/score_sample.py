@@ -49,6 +49,20 @@ class PartyScoring:
     sample: ScoreSample | None = None
     test_sample: ScoreSample | None = None
 
+    def describe_limits(self) -> str:
+        """Return how many parties are scored on how many samples, or an empty string if there is no limit."""
+        limits = []
+        if self.sample is not None and self.sample.of_own_samples:
+            limits.append(f"{_describe(self.sample)} of its own samples")
+        if self.test_sample is not None and self.test_sample.of_test_set:
+            limits.append(f"{_describe(self.test_sample)} samples of the test set")
+        return ", and ".join(limits)
+
+
+def _describe(sample: ScoreSample) -> str:
+    scope = "each party" if sample.parties is None else f"{len(sample.parties)} parties, each"
+    return f"{scope} on at most {sample.size}"
+
 
 def plan_party_scoring(context: RunContext) -> PartyScoring:
     """Return how the parties are scored. It depends on no clock. Every rank must call this."""
