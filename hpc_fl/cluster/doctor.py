@@ -143,6 +143,7 @@ def _torch() -> Iterator[Finding]:
         names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
         yield Finding("GPUs", ", ".join(names))
         yield from _gpu_kernels()
+        yield from _peer_copies()
     elif (seen := _nvidia_smi()) or why_gpus_unused():
         yield Finding("GPUs", f"{seen or 'given to this job'}, but runs use the CPU", why_no_gpu())
     else:
@@ -192,6 +193,19 @@ def _gpu_kernels() -> Iterator[Finding]:
             return
     slow = ", but as slower torch operations" if why_no_cupy() else ""
     yield Finding(topic, f"top-k and 1-bit match the CPU on every GPU{slow}", why_no_cupy())
+
+
+def _peer_copies() -> Iterator[Finding]:
+    """Copy a few numbers between the GPUs, as a split model does, if there are several."""
+    import torch
+
+    from hpc_fl.parallel.peer_copies import ADVICE, peer_copy_fault
+
+    gpus = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
+    if fault := peer_copy_fault(gpus):
+        yield Finding("copies between GPUs", f"{fault}, so a split model cannot train", ADVICE)
+    elif len(gpus) > 1:
+        yield Finding("copies between GPUs", "no fault found")
 
 
 def _nvidia_smi() -> str:

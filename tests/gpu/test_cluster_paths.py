@@ -102,6 +102,7 @@ def test_two_processes_pass_the_doctors_nccl_and_ddp_checks(launch, tmp_path):
     report = json.loads((tmp_path / "doctor.json").read_text())
     assert len({uuid for rank in report["ranks"] for uuid in rank["gpus"]}) == 2
     assert "ok       torch: DDP over NCCL" in output
+    assert "ok       copies between GPUs" in output
     assert "ok       torch: compressed DDP beside SyncBatchNorm over NCCL" in output
     assert "host time per bucket" in output
     assert (report["ddp"]["device"], report["ddp"]["buckets"]) == ("cuda", 6)

@@ -1,4 +1,4 @@
-"""The order of the checks: connect, list the ranks, check the kernels and each transport."""
+"""The order of the checks: connect, list the ranks, check the kernels, transports and GPUs' copies."""
 
 from collections.abc import Callable
 from functools import partial
@@ -19,6 +19,7 @@ from hpc_fl.comm.missing_gpus import usable_gpus
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError
+from hpc_fl.parallel.peer_copies import require_peer_copies
 
 
 def check_cluster(path: Path, limit: float) -> int:
@@ -49,6 +50,10 @@ def check_cluster(path: Path, limit: float) -> int:
             run(f"kernel {name}", partial(kernels.check_kernel, name, device))
         for name in usable:
             _check_transport(run, name)
+        # This comes last, because it opens the GPUs of other ranks, which may admit only one process.
+        if any(allgather_json(control, gpus > 1)):
+            visible = [torch.device("cuda", index) for index in range(gpus)]
+            run("copies between GPUs", partial(require_peer_copies, visible))
 
     code = report.finish()
     control.barrier()  # A launcher kills rank 0 as soon as another rank exits with an error.

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 
 import torch
 from torch import nn
@@ -42,6 +43,7 @@ from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.errors import ConfigError
+from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import room_for_residents
 
 
@@ -71,6 +73,8 @@ def module_for_parties(
     """Build the module for the parties' data, or take the one that an earlier session has kept."""
     workers = make_workers(asked, world.local_rank)
     device = main_device(asked, world.local_rank)
+    if workers is not None:
+        require_peer_copies(chain(*workers.groups), [declare(world, MACHINE)])
     if model is None:
         require_known_shapes(asked, parties.dataset)
     build = partial(

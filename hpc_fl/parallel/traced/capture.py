@@ -99,6 +99,8 @@ class Capture:
         by_size: The traces that were made for batch sizes for which this one is not known to hold.
         verdicts: Whether the trace holds, for the shapes that have been checked.
         written: The parameters that the operations change in place, once the gradients have been checked.
+        written_buffers: The buffers that the checks have seen a forward pass write to.
+        advancing: The buffers that each micro-batch would change again, once the samples have been checked.
     """
 
     operations: tuple[fx.Node, ...]
@@ -120,6 +122,8 @@ class Capture:
     by_size: list[SizedTrace] = field(default_factory=list)
     verdicts: dict[tuple[Any, ...], bool] = field(default_factory=dict)
     written: set[str] = field(default_factory=set)
+    written_buffers: set[str] = field(default_factory=set)
+    advancing: set[str] = field(default_factory=set)
 
     def path(self, node: fx.Node) -> str:
         """Return the name of the innermost submodule that contains the operation; "" for the root module."""

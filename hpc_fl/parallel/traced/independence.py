@@ -2,13 +2,12 @@
 
 The trace runs on two micro-batches together, and on each of them alone. BatchNorm and random layers are known
 to depend on the batch, so they are replaced by functions that do not. Running statistics that a model keeps
-in buffers of its own act like BatchNorm, and get a warning.
+in buffers of its own act like BatchNorm, and are left to the warning of ``buffer_updates``.
 
 The outputs may differ by rounding: 0.01% in float32 on CPUs, 0.4% on GPUs and 3% in bf16. A retrace repeats
 the check, unless the weights are already on their devices.
 """
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -40,17 +39,13 @@ _TF32_EPSILON: Final = 2.0**-10
 """GPUs convolve float32 tensors with this precision by default."""
 _NOISE_MARGIN: Final = 3
 """How much more than two equal calls the micro-batches may differ, if an unknown operator is random."""
-_BATCH_NORMS: Final = (torch.ops.aten.batch_norm.default, functional.batch_norm, torch.batch_norm)
+BATCH_NORMS: Final = (torch.ops.aten.batch_norm.default, functional.batch_norm, torch.batch_norm)
 _SAMPLES_INTERACT: Final = (
     "parallel.microbatches: the model compares the samples of a batch with each other, or uses their number "
     "or order, so micro-batches would give other outputs and gradients than the whole batch. If it takes "
     "(time, batch, ...), as torch's transformer and recurrent layers do by default, give those layers "
     "batch_first=True, or pass batch_dim=1 to split() and keep time and batch apart in the outputs. "
     "Otherwise set microbatches to 1."
-)
-_RUNNING_STATISTICS: Final = (
-    "the model updates a buffer from its batch and then uses it. Like BatchNorm, that sees one micro-batch "
-    "at a time, so the gradients differ from those of the whole batch. Set microbatches to 1 to avoid this."
 )
 
 _Statistics = tuple[Tensor, Tensor]
@@ -70,7 +65,7 @@ def require_independent_samples(capture: Capture, module: nn.Module, batches: Se
         TraceError: If the trace cannot be replayed, or each micro-batch would change a parameter again.
     """
     with as_trace_error():
-        first, second = _two_different(capture, batches)
+        first, second = two_different(capture, batches)
         _require_settling_writes(capture, module, first)
         _require_equal_outputs(capture, module, first, second)
 
@@ -107,7 +102,6 @@ def _require_equal_outputs(capture: Capture, module: nn.Module, first: Arguments
     buffers = {name: buffer.detach() for name, buffer in module.named_buffers()}
     if not buffers or not agrees_despite_tf32(capture.device, partial(compare, frozen=buffers)):
         raise MicrobatchError(_SAMPLES_INTERACT)
-    warnings.warn(_RUNNING_STATISTICS, RuntimeWarning, stacklevel=2)
 
 
 def _outputs_agree(
@@ -125,12 +119,13 @@ def _outputs_agree(
         trace = trace_for_batch(capture, module, arguments, "batch sizes above 1")
         forward = as_function(trace, module, replaced)
         with (
-            preserved_buffers(module),
+            preserved_buffers(module) as changed,
             preserved_parameters(module) if capture.written else nullcontext(),
             ConstantDraws(),  # type: ignore[no-untyped-call]
             _FixedStatistics(statistics, frozen.values()),
         ):
             values = forward(arguments)
+        capture.written_buffers.update(changed)
         # The outputs get the names that they have in ``capture``.
         outputs = {names.get(path): values[name] for path, name in _output_names(trace).items()}
         return {name: output.cpu() for name, output in outputs.items() if name and _is_real(output)}
@@ -162,7 +157,7 @@ def _is_real(value: Any) -> bool:
     return isinstance(value, Tensor) and value.is_floating_point()
 
 
-def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Arguments, Arguments]:
+def two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Arguments, Arguments]:
     """Return two micro-batches. Equal samples, as in an example of zeros, would hide an interaction."""
     first = batches[0]
     second = batches[min(1, len(batches) - 1)]
@@ -217,7 +212,7 @@ class _FixedStatistics(TorchFunctionMode):
             if func is torch.ops.aten.copy_.default and args[1].shape == args[0].shape:
                 args[1].copy_(args[0])  # After `self.buffer = value`, the trace continues with the value.
             return args[0]
-        if func not in _BATCH_NORMS:
+        if func not in BATCH_NORMS:
             return func(*args, **(kwargs or {}))
 
         x = args[0]

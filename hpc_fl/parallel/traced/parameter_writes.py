@@ -20,7 +20,8 @@ from hpc_fl.models.deferred.tensor import DATA, assign_data
 class ParameterWrites(TorchDispatchMode):
     """Records the writes to a module's parameters, even those that change no value.
 
-    A parameter is copied to the host just before its first write, so the others cost nothing.
+    A parameter is copied to the host just before its first write, so the others cost nothing. Of the buffers,
+    only the names are recorded.
     """
 
     supports_higher_order_operators = True
@@ -45,11 +46,26 @@ class ParameterWrites(TorchDispatchMode):
         self._saved: dict[str, Tensor] = {}
         self.assigned: set[str] = set()
         """The parameters that were replaced, or whose ``data`` was. :meth:`undo` finds them."""
+        self._buffer_storages = {
+            name: _storage(buffer) for name, buffer in module.named_buffers() if not is_lazy(buffer)
+        }
+        self._written_storages: set[int] = set()
 
     @property
     def written(self) -> set[str]:
         """The parameters that were changed in place."""
         return set(self._saved)
+
+    def written_buffers(self) -> set[str]:
+        """Return the buffers that were changed in place, or that have other memory now."""
+        names = set[str]()
+        for name, buffer in self._module.named_buffers():
+            storage = self._buffer_storages.get(name)
+            if storage is not None and (
+                id(storage) in self._written_storages or _storage(buffer) is not storage
+            ):
+                names.add(name)
+        return names
 
     def __torch_dispatch__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -64,7 +80,9 @@ class ParameterWrites(TorchDispatchMode):
         return func(*args, **kwargs)
 
     def _save(self, target: Tensor) -> None:
-        for name in self._names_by_storage.get(id(_storage(target)), ()):
+        storage_id = id(_storage(target))
+        self._written_storages.add(storage_id)
+        for name in self._names_by_storage.get(storage_id, ()):
             if name not in self._saved:
                 data = self._data[name]
                 is_deferred = isinstance(data, DeferredTensor)

@@ -19,6 +19,7 @@ from hpc_fl.parallel.balance import balance, relaxed_limits
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, free_per_group, room_of_stages
+from hpc_fl.parallel.traced.buffer_updates import advancing_buffers
 from hpc_fl.parallel.traced.capture import TRACING, Capture, capture
 from hpc_fl.parallel.traced.cut import Layer, layers_at_cuts, layers_of
 from hpc_fl.parallel.traced.independence import require_independent_samples
@@ -95,6 +96,7 @@ def make_plan(
         require_same_gradients(traced, module, microbatch)
         if options.microbatches > 1:
             require_independent_samples(traced, module, batches)
+            traced.advancing.update(advancing_buffers(traced, module, batches, options))
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
 
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())

@@ -11,6 +11,8 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ModelError, TraceError
+from hpc_fl.parallel.options import PipelineOptions
+from hpc_fl.parallel.traced.buffer_updates import advancing_buffers
 from hpc_fl.parallel.traced.capture import TRACING, Capture, capture_like
 from hpc_fl.parallel.traced.cut import Layer, barred_places, layers_between
 from hpc_fl.parallel.traced.independence import require_independent_samples
@@ -56,7 +58,13 @@ def require_one_path(trace: Capture, batches: Sequence[Arguments]) -> None:
 
 
 def trace_again(
-    module: nn.Module, first: Capture, arguments: Arguments, *, placed: bool, divided: bool
+    module: nn.Module,
+    first: Capture,
+    arguments: Arguments,
+    options: PipelineOptions,
+    *,
+    placed: bool,
+    divided: bool,
 ) -> Capture:
     """Trace ``module`` as it is now. No other rank takes part.
 
@@ -64,6 +72,7 @@ def trace_again(
         module: The module.
         first: The trace with which the module was split.
         arguments: The arguments of a micro-batch.
+        options: The settings of the pipeline.
         placed: Whether the module's tensors are on the devices of their stages, so that it cannot be run.
         divided: Whether batches are divided into micro-batches.
 
@@ -97,6 +106,7 @@ def trace_again(
                 require_same_gradients(trace, module, on_device)
             if divided:
                 require_independent_samples(trace, module, [on_device])
+                trace.advancing.update(advancing_buffers(trace, module, [on_device], options))
     return trace
 
 

@@ -22,8 +22,10 @@ from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.parallel.options import BatchDim, Checkpointing, PipelineOptions
+from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import retried_without_residents, room_for_residents
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.buffer_updates import buffer_warning
 from hpc_fl.parallel.traced.capture import Capture
 from hpc_fl.parallel.traced.cut import Layer, StageGraph, compile_stages
 from hpc_fl.parallel.traced.loss_weights import BatchLoss
@@ -162,9 +164,12 @@ class Split:
                 self.module,
                 self.plan.capture,
                 arguments,
+                self.plan.options,
                 placed=self._placed,
                 divided=self.plan.options.microbatches > 1 or self.plan.enlarged is not None,
             )
+            if advancing := selected.advancing.difference(*(trace.advancing for trace in traces)):
+                warnings.warn(buffer_warning(advancing), RuntimeWarning, stacklevel=2)
 
         self._traces = [selected, *(trace for trace in traces if trace is not selected)][:_KEPT_TRACES]
         require_one_path(selected, batches)
@@ -393,15 +398,20 @@ def _arguments(x: Any) -> tuple[Any, ...]:
     return x if isinstance(x, tuple) else (x,)
 
 
-def _default_devices(module: object, arguments: Arguments, count: int) -> list[torch.device]:
-    """Return ``count`` devices: the GPUs in turn, from the first that the module or the example is on."""
+def _given_gpus(module: object, arguments: Arguments) -> list[torch.device]:
+    """Return the GPU of each of the module's parameters and the example's tensors that is on one."""
     tensors = [
         *(module.parameters() if isinstance(module, nn.Module) else ()),
         *pytree.tree_leaves(arguments),
     ]
-    first = next((leaf.device.index for leaf in tensors if isinstance(leaf, Tensor) and leaf.is_cuda), None)
-    if first is None:
+    return [leaf.device for leaf in tensors if isinstance(leaf, Tensor) and leaf.is_cuda]
+
+
+def _default_devices(given_gpus: Sequence[torch.device], count: int) -> list[torch.device]:
+    """Return ``count`` devices: the GPUs in turn, from the first that the module or the example is on."""
+    if not given_gpus:
         return [torch.device("cpu")] * count
+    first = given_gpus[0].index
     return [torch.device("cuda", (first + place) % torch.cuda.device_count()) for place in range(count)]
 
 
@@ -462,6 +472,7 @@ def split(
         ModelError: If the model does not fit, or if micro-batches of the example give other outputs than the
             whole, apart from BatchNorm and random layers.
         ConfigError: If the options contradict each other.
+        HpcFlError: If a copy between the GPUs of any rank delivers wrong values.
 
     Example:
         >>> module = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))
@@ -474,9 +485,12 @@ def split(
 
     ranks = 1 if party is None else party.size
     arguments = _arguments(example)
+    given_gpus = _given_gpus(module, arguments)
     # By default a rank gets ``shards`` devices for each of its stages.
-    local_devices = devices or _default_devices(module, arguments, ceil_div(stages, ranks) * shards)
+    local_devices = devices or _default_devices(given_gpus, ceil_div(stages, ranks) * shards)
     workers = Workers.on(map(torch.device, local_devices), shards)
+    groups = [group for group in (peers, party) if group is not None]
+    require_peer_copies(itertools.chain(*workers.groups, given_gpus), groups)
     options = PipelineOptions(
         stages,
         workers.devices * ranks,
@@ -495,7 +509,7 @@ def split(
         options=options,
         workers=workers,
         party=party,
-        peers=peers,
+        groups=groups,
         choose_microbatches=microbatches is None,
     )
 
@@ -517,18 +531,20 @@ def _plan_split(
     options: PipelineOptions,
     workers: Workers,
     party: Transport | None,
-    peers: Transport | None,
+    groups: Sequence[Transport],
     choose_microbatches: bool,
 ) -> Split:
     """Put the module in training mode, trace it, and cut it into stages. No parameter moves yet."""
     disable_hub_kernels(module)  # A change of mode would fetch them.
     _for_training(module)
-    groups = [group for group in (peers, party) if group is not None]
     if choose_microbatches:
         options = with_default_microbatches(options, module, arguments)
     plan = make_plan(module, arguments, options, workers, groups)
     if choose_microbatches:
         plan = with_room_for_batchnorm(plan, module, arguments, groups)
+    is_first_rank = all(group.rank == 0 for group in groups)
+    if plan.capture.advancing and plan.options.microbatches > 1 and is_first_rank:
+        warnings.warn(buffer_warning(plan.capture.advancing), RuntimeWarning, stacklevel=3)
     return Split(module, plan, workers, party)
 
 

@@ -58,7 +58,7 @@ def settle_python_state(capture: Capture, module: nn.Module, example: Arguments)
                 python.counting_new_generators(),
                 writes,
             ):
-                _seeded_outputs(torch.no_grad()(lambda: invoke(module, example)), capture.device)
+                seeded_outputs(torch.no_grad()(lambda: invoke(module, example)), capture.device)
             after = python.snapshot() | python.generators()
             if not (changing := differences(before, after)):
                 on_failure.pop_all()  # A first pass may also initialise parameters from the data.
@@ -120,6 +120,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
                 "own operations and detach(). Random numbers must come from torch's default generator.",
             )
     capture.written.update(trace.written)
+    capture.written_buffers.update(trace.written_buffers)
 
 
 def _has_attention(capture: Capture) -> bool:
@@ -138,7 +139,9 @@ def _differing_gradient(capture: Capture, module: nn.Module, example: Arguments)
         preserved_parameters(module) as writes,
     ):
         expected = _gradient_sketches(lambda: invoke(module, example), module)
+        capture.written_buffers.update(writes.written_buffers())
     capture.written.update(replayed.written)
+    capture.written_buffers.update(changed)  # Some operators, such as instance_norm, do not declare a write.
 
     if lost := changed - updated:
         raise TraceError(
@@ -176,7 +179,7 @@ def _differing_gradient(capture: Capture, module: nn.Module, example: Arguments)
 def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
     """Return a small projection of each trainable parameter's gradient, holding one gradient at a time."""
     trained = {name: param for name, param in module.named_parameters() if param.requires_grad}
-    outputs = _seeded_outputs(run, next(iter(trained.values())).device)
+    outputs = seeded_outputs(run, next(iter(trained.values())).device)
     if not outputs:
         raise TraceError(
             "nothing that it returns depends on its parameters when it is traced",
@@ -204,7 +207,7 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
     return sketches
 
 
-def _seeded_outputs(run: Callable[[], Any], device: torch.device) -> list[Tensor]:
+def seeded_outputs(run: Callable[[], Any], device: torch.device) -> list[Tensor]:
     """Return the differentiable outputs of ``run``; the activations it saves wait in host memory."""
     gpus = [device.index] if device.type == "cuda" else []
 

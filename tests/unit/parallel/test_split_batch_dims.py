@@ -172,7 +172,7 @@ def test_an_example_of_equal_samples_hides_nothing():
 def test_running_statistics_of_the_models_own_are_pointed_out():
     module = Around(lambda own, x: x - own.mean.lerp_(x.detach().mean(0), 0.5))
     module.register_buffer("mean", torch.zeros(WIDTH))
-    with pytest.warns(RuntimeWarning, match="Like BatchNorm"):
+    with pytest.warns(RuntimeWarning, match="updates a buffer in every call"):
         split(module, torch.randn(BATCH, WIDTH))
     assert not module.mean.any()
 

@@ -22,7 +22,7 @@ MEMBERSHIP: Final = MessageKind(
 MACHINE: Final = MessageKind(
     "machine",
     "hashes of the machine's name, boot and cores, its free memory, the memory that the model needs there, "
-    "and where a split model is cut",
+    "where a split model is cut, and whether copies between its GPUs work",
     "which sites share a machine, and their memory",
 )
 SPEED: Final = MessageKind(

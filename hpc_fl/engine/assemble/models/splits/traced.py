@@ -38,6 +38,7 @@ from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.residents import retried_without_residents
 from hpc_fl.parallel.room import agreed_ends
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
+from hpc_fl.parallel.traced.buffer_updates import buffer_warning
 from hpc_fl.parallel.traced.microbatches import (
     idle_notice,
     with_default_microbatches,
@@ -75,6 +76,11 @@ class PlannedTraced:
                 "device, because it divides only the linear layers, embeddings and experts. Use "
                 "parallel.stages to spread other layers."
             )
+        if plan.capture.advancing and plan.options.microbatches > 1:
+            advice = (
+                "Set parallel.trace: false, or if other settings need the trace, parallel.microbatches: 1."
+            )
+            yield f"warning: {buffer_warning(plan.capture.advancing, advice)}"
 
     def report(self) -> Iterator[str | Table]:
         plan = self.plan
