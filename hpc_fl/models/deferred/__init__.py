@@ -13,6 +13,7 @@ from hpc_fl.models.deferred.dealing import (
     make_room,
     resident_bytes,
 )
+from hpc_fl.models.deferred.lending import start_lending, stop_lending
 from hpc_fl.models.deferred.placing import gather_on_host, move_attributes, place_tensor
 from hpc_fl.models.deferred.tensor import DeferredTensor, materialize
 
@@ -31,4 +32,6 @@ __all__ = [
     "move_attributes",
     "place_tensor",
     "resident_bytes",
+    "start_lending",
+    "stop_lending",
 ]

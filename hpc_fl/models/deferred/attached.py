@@ -14,7 +14,7 @@ from hpc_fl.models.deferred.graph import Geometry
 from hpc_fl.models.deferred.tensor import DeferredTensor, plain_class
 
 
-def moves_itself(tensor: Tensor) -> bool:
+def moves_itself(tensor: object) -> bool:
     """Return whether ``tensor`` is a parameter whose class has its own ``to``, as quantised weights do."""
     return isinstance(tensor, nn.Parameter) and plain_class(tensor).to is not Tensor.to
 

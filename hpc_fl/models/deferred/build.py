@@ -118,6 +118,10 @@ class _RawAccess(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        # No subclass can be made of a deferred tensor. transformers would go on after that error, and
+        # allocate the whole model unquantised, so the recording ends at the first sight of such a weight.
+        if args and moves_itself(args[0]) and not isinstance(args[0], DeferredTensor):
+            raise NotImplementedError(f"a {type(args[0]).__name__} needs its data at once")
         # This is `tensor.data = value`, with args = (tensor, value).
         if func == DATA.__set__ and isinstance(args[1], DeferredTensor):
             return assign_data(*args) if is_dense(args[0]) else func(args[0], args[1].expose())

@@ -19,7 +19,7 @@ from hpc_fl.models.deferred.files import file_range
 from hpc_fl.models.deferred.graph import CPU, META, Geometry, Input, Uninitialized, Value, allocate
 from hpc_fl.models.deferred.operators import Operand, Operator, RecordedCall, name_of, tensors_in
 from hpc_fl.models.deferred.storage import DeferredStorage, value_of
-from hpc_fl.models.deferred.tensor import DeferredTensor, assign_data
+from hpc_fl.models.deferred.tensor import DeferredTensor, assign_data, begin_loan, renew_loan
 
 MIN_ELEMENTS: Final = 256
 """A smaller result stays a plain tensor, because its record would be larger than its data."""
@@ -138,7 +138,12 @@ def _cast(tensor: DeferredTensor, options: dict[str, Any]) -> Tensor:
         value = Value(call, 1, cast_on)
     # This validates the device and fills in its index.
     device = torch.empty(0, dtype=torch.float32, device=device).device
-    return tensor.over(DeferredStorage(value, result.nbytes, device, residents), Geometry.of(result))
+    cast = tensor.over(DeferredStorage(value, result.nbytes, device, residents), Geometry.of(result))
+    cast.deferred_storage.lend = tensor.deferred_storage.lend
+    if (loan := tensor.deferred_storage.loan) is not None:
+        loan.casts.append(cast.deferred_storage)
+        begin_loan(cast)
+    return cast
 
 
 class _Execution:
@@ -191,6 +196,8 @@ class _Execution:
                 tensor.deferred_storage.nbytes = real[key].untyped_storage().nbytes()
                 if (geometry := Geometry.of(real[key])) != Geometry.of(tensor):  # after t_() or resize_()
                     assign_data(tensor, tensor.over(tensor.deferred_storage, geometry))
+        for storage in self._written:
+            renew_loan(storage, loaded[storage])
         return tree_map_only(Tensor, lambda tensor: replacements.get(id(tensor), tensor), output)
 
     def _recordable(self) -> bool:

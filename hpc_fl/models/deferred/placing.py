@@ -15,7 +15,7 @@ from hpc_fl.models.deferred.tensor import materialize
 
 
 def place_tensor(module: nn.Module, name: str, value: Tensor, device: torch.device) -> None:
-    """Give the named parameter or buffer a ``value``, possibly deferred, on ``device``. It stays one object."""
+    """Give the named parameter or buffer a ``value``, possibly deferred, on ``device``, in place."""
     tensor = Slot(module, name).tensor
     tensor.grad = None
     with with_attached(owner_of(module, name), tensor):

@@ -8,12 +8,12 @@ from copy import deepcopy
 from typing import Any, ClassVar, Final
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.models.deferred.graph import Geometry, evaluate
 from hpc_fl.models.deferred.operators import Operator
-from hpc_fl.models.deferred.storage import DeferredStorage
+from hpc_fl.models.deferred.storage import DeferredStorage, Loan
 
 DATA: Final[Any] = vars(torch._C.TensorBase)["data"]
 """The descriptor of ``Tensor.data``."""
@@ -55,11 +55,9 @@ class DeferredTensor(Tensor):
     @staticmethod
     def over(storage: DeferredStorage, geometry: Geometry) -> DeferredTensor:
         """Return a view of ``storage``."""
-        dtype, offset, shape, stride = geometry
-        tensor = Tensor._make_wrapper_subclass(
-            DeferredTensor, shape, stride, offset, dtype=dtype, device=storage.device
-        )
+        tensor = _without_memory(geometry, storage.device)
         tensor.deferred_storage = storage
+        _join_loan(tensor)
         return tensor
 
     @classmethod
@@ -88,6 +86,8 @@ class DeferredTensor(Tensor):
 
     def data_ptr(self) -> int:
         """Return 0 without memory, also at an offset. cuDNN would move weights with distinct addresses."""
+        if (lend := self.deferred_storage.lend) is not None:
+            lend(self)
         address = super().data_ptr()
         return 0 if address == self.storage_offset() * self.itemsize else address
 
@@ -118,6 +118,62 @@ class DeferredTensor(Tensor):
         return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
 
+def _without_memory(geometry: Geometry, device: torch.device) -> DeferredTensor:
+    dtype, offset, shape, stride = geometry
+    return Tensor._make_wrapper_subclass(DeferredTensor, shape, stride, offset, dtype=dtype, device=device)
+
+
+@contextmanager
+def _repointing(tensor: Tensor) -> Iterator[None]:
+    """Let the block make a tensor whose memory ``tensor`` can take, whichever transform is running."""
+    guards: Any = torch._C
+    with torch.inference_mode(tensor.is_inference()), unrecorded(), guards._DisableFuncTorch():
+        yield
+
+
+def begin_loan(tensor: DeferredTensor) -> None:
+    """Give ``tensor`` memory until :func:`end_loan`, and also the views and casts that are made meanwhile."""
+    storage = tensor.deferred_storage
+    if storage.loan is None:
+        with _repointing(tensor):
+            storage.loan = Loan(storage.load(read_only=True))
+    _join_loan(tensor)
+
+
+def renew_loan(storage: DeferredStorage, data: UntypedStorage) -> None:
+    """Point the tensors of a storage's loan, if it has one, to the contents that a write has produced."""
+    if (loan := storage.loan) is not None:
+        storage.loan = Loan(data, casts=loan.casts)
+        for tensor in _borrowers(loan, storage):
+            _join_loan(tensor)
+
+
+def end_loan(storage: DeferredStorage) -> None:
+    """Take back the memory of a storage's tensors, if they have any."""
+    if (loan := storage.loan) is None:
+        return
+    storage.loan = None
+    for tensor in _borrowers(loan, storage):
+        with _repointing(tensor):
+            DATA.__set__(tensor, _without_memory(Geometry.of(tensor), storage.device))
+    for cast in loan.casts:
+        end_loan(cast)
+
+
+def _join_loan(tensor: DeferredTensor) -> None:
+    loan = tensor.deferred_storage.loan
+    if loan is not None and id(tensor) not in loan.tensors:
+        loan.tensors[id(tensor)] = tensor
+        with _repointing(tensor):
+            DATA.__set__(tensor, Geometry.of(tensor).view(loan.data))
+
+
+def _borrowers(loan: Loan, storage: DeferredStorage) -> list[DeferredTensor]:
+    """Return the loan's tensors, without those that have been assigned other data since."""
+    deferred = [tensor for tensor in loan.tensors.values() if isinstance(tensor, DeferredTensor)]
+    return [tensor for tensor in deferred if tensor.deferred_storage is storage]
+
+
 def assign_data(tensor: Tensor, value: Tensor) -> None:
     """Implement ``tensor.data = value`` where either side is deferred.
 
@@ -128,6 +184,7 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
         with unrecorded():
             DATA.__set__(tensor, value)
         tensor.deferred_storage = value.deferred_storage
+        _join_loan(tensor)
         return
 
     # The tensor changes between plain and deferred. Build the tensor that it should become, and swap the
@@ -148,6 +205,8 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
         if hooks := getattr(tensor, name):
             setattr(tensor, name, hooks)  # The setter registers the hooks with the new implementation.
+    if isinstance(tensor, DeferredTensor):
+        _join_loan(tensor)
 
 
 def _own_attributes(tensor: Tensor) -> dict[str, Any]:
@@ -155,7 +214,7 @@ def _own_attributes(tensor: Tensor) -> dict[str, Any]:
 
 
 def plain_class(tensor: Tensor) -> type[Tensor]:
-    """Return the class of a tensor, or the subclass of ``nn.Parameter`` that it had before it was deferred."""
+    """Return a tensor's class, or the subclass of ``nn.Parameter`` that it had before it was deferred."""
     remembered: type[Tensor] = vars(tensor).get(_PLAIN_CLASS, type(tensor))
     return remembered
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.errors import ModelError, few
@@ -49,6 +50,15 @@ def whole_layers(module: nn.Module, stages: int, cuts: Sequence[str] = ()) -> li
         if claimed or any(_is_within(name, cut) for cut in wanted):
             layers.append(WholeLayer(name, claimed))
     return layers
+
+
+def largest_layer_bytes(module: nn.Module, stages: int) -> int:
+    """Return the bytes of the largest layer that stays whole."""
+    tensors = named_tensors(module)
+    sizes = [0]
+    for layer in whole_layers(module, stages):
+        sizes.append(sum(_bytes_of(tensors[name]) for name in layer.tensors))
+    return max(sizes)
 
 
 def ends_at_cuts(layers: Sequence[WholeLayer], cuts: Sequence[str]) -> tuple[int, ...]:
@@ -102,4 +112,8 @@ def _is_within(name: str, module_name: str) -> bool:
 
 
 def _bytes(module: nn.Module) -> int:
-    return sum(tensor.numel() * tensor.element_size() for tensor in named_tensors(module).values())
+    return sum(map(_bytes_of, named_tensors(module).values()))
+
+
+def _bytes_of(tensor: Tensor) -> int:
+    return 0 if is_lazy(tensor) else tensor.numel() * tensor.element_size()

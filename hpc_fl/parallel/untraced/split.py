@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.core.slots import Slot, UnsplitShare, named_tensors
 from hpc_fl.models.compiled import disable_compilation_of, outside_compiled_code
-from hpc_fl.models.deferred import move_attributes, place_tensor
+from hpc_fl.models.deferred import move_attributes, place_tensor, stop_lending
 from hpc_fl.parallel.untraced.pinning import pin_layers, unpin_layer
 from hpc_fl.parallel.untraced.plan import UntracedPlan
 from hpc_fl.parallel.untraced.turns import Turns
@@ -54,6 +54,7 @@ class UntracedSplit(UnsplitShare):
         Args:
             values: The name and the value, possibly deferred, of each parameter and buffer.
         """
+        stop_lending(self.module)
         first = self.plan.device_of(0)
         for name, value in values:
             place_tensor(self.module, name, value, self._devices.get(name, first))

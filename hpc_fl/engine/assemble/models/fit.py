@@ -20,7 +20,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule, CrowdedTrialError, make_module
 from hpc_fl.errors import ModelError
 from hpc_fl.models.budget import OverBudget, parameter_budget
-from hpc_fl.models.deferred import deferred_tensors, place_tensor
+from hpc_fl.models.deferred import deferred_tensors, place_tensor, stop_lending
 from hpc_fl.parallel.capacity import Demand, allocated_on, free_bytes, require_fit, with_host_demand
 from hpc_fl.parallel.memory import Footprint, tensor_sizes
 
@@ -60,6 +60,7 @@ def build_within_memory(
 
 def materialized(built: BuiltModule) -> BuiltModule:
     """Load the weights of an unsplit module, in case :func:`build_within_memory` had to defer them."""
+    stop_lending(built.module)
     for name, weight in deferred_tensors(built.module).items():
         place_tensor(built.module, name, weight, weight.device)
     return replace(built, fallback=None)

@@ -29,6 +29,7 @@ from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
+from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.config.training import Cnn
 from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
@@ -56,6 +57,7 @@ from hpc_fl.models.deferred import (
     host_memory_reason,
     keep_resident,
     materialize,
+    start_lending,
 )
 from hpc_fl.models.first_call import InitialWeights
 from hpc_fl.models.frozen_norms import hold_frozen_norms
@@ -63,6 +65,7 @@ from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.models.input_cache import Attributes, attributes_of, emptied_caches
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.traced.profile import planning_device
+from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
 from hpc_fl.training.objectives.losses import one_output_each
 from hpc_fl.training.objectives.probabilities import with_probabilities
@@ -203,6 +206,8 @@ def make_module(
         if not before.trains_all_norms:
             hold_frozen_norms(module)
         keep_resident(module, room or {})
+        if deferred and choose_split(config).kind is SplitKind.UNTRACED:
+            start_lending(module, largest_layer_bytes(module, config.parallel.total))
         if config.calls_model:
             with _watching_memory(module) if has_residents(module) else nullcontext():
                 tried = _try_module(config, dataset, module, device, before)
