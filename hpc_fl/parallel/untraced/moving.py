@@ -25,12 +25,19 @@ class Copy(NamedTuple):
     @classmethod
     def to(cls, tensor: Tensor, device: torch.device) -> Copy:
         """Copy ``tensor`` to ``device``."""
-        moved = tensor.to(device)
+        if torch.is_inference_mode_enabled():
+            # An inference tensor has no version, which would hide a write to the copy.
+            with torch.inference_mode(False), torch.no_grad():
+                moved = tensor.to(device)
+        else:
+            moved = tensor.to(device)
         return cls(tensor, moved, _version(tensor), _version(moved))
 
     @property
     def is_current(self) -> bool:
-        """Whether neither tensor has been written since the copy was made."""
+        """Whether it is certain that neither tensor has been written since the copy was made."""
+        if self.original.is_inference():
+            return False
         return _version(self.original) == self.original_version and _version(self.moved) == self.moved_version
 
     def write_back(self) -> None:

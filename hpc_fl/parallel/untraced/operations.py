@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode, _get_current_function_mode
+from torch.autograd.graph import GradientEdge
+from torch.overrides import TorchFunctionMode, _get_current_function_mode, _get_current_function_mode_stack
 from torch.utils import _pytree as pytree
+from torch.utils.module_tracker import ModuleTracker
 
 from hpc_fl.core.multidevice.forward import name_of, written_by
 from hpc_fl.parallel.untraced.generators import SharedStream
+from hpc_fl.parallel.untraced.gradients import (
+    accumulating_device,
+    call_tensor_hook,
+    custom_gradients_on_input_devices,
+    is_in_custom_forward,
+)
 from hpc_fl.parallel.untraced.moving import Copy, is_elsewhere
 
-_BACKWARD_PASSES: Final = frozenset({Tensor.backward, torch.autograd.backward, torch.autograd.grad})
+AUTOGRAD: Final = ModuleTracker()
+"""Only asked whether a backward pass is running."""
+
+_BACKWARD_PASSES: Final[Mapping[Callable[..., Any], str]] = {
+    Tensor.backward: "gradient",
+    torch.autograd.backward: "grad_tensors",
+    torch.autograd.grad: "grad_outputs",
+}
+"""The functions that run a backward pass, and the keyword under which a mode gets their first gradients."""
 _TRANSFERS: Final = frozenset(
     {Tensor.to, Tensor.copy_, Tensor.type_as, torch._has_compatible_shallow_copy_type}
 )
@@ -24,24 +42,36 @@ _TRANSFERS: Final = frozenset(
 class SpanningOperations(TorchFunctionMode):
     """Brings the operands of an operation to one device if they are on several of ``devices``.
 
+    In the model and in a backward pass, the GPU of the latest operation is the current one, because a kernel
+    that torch does not launch, such as Triton's, runs there.
+
     Args:
         devices: The devices of the model.
         stream: The model's random numbers.
         weights: The ids of the model's parameters. What is assigned to their ``data`` or ``grad`` comes to
             their device, as does all that the running model assigns. A copy of the model may be moved.
+        backward_pass: Returns the context that surrounds a backward pass.
 
     Attributes:
         is_in_model: Whether the model is running, so that the operations draw from ``stream``.
+        is_checkpointing: Whether code outside the model uses checkpoints, and so draws from ``stream`` too.
     """
 
     def __init__(
-        self, devices: tuple[torch.device, ...], stream: SharedStream, weights: frozenset[int]
+        self,
+        devices: tuple[torch.device, ...],
+        stream: SharedStream,
+        weights: frozenset[int],
+        backward_pass: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__()
         self._devices = devices
         self._stream = stream
         self._weights = weights
+        self._backward_pass = backward_pass
+        self._has_custom_functions = False
         self.is_in_model = False
+        self.is_checkpointing = False
 
     @property
     def is_active(self) -> bool:
@@ -65,29 +95,61 @@ class SpanningOperations(TorchFunctionMode):
         kwargs = kwargs or {}
         if func in _BACKWARD_PASSES:
             return self._differentiate(func, args, kwargs)
+        if func is Tensor.register_hook:
+            return func(args[0], partial(call_tensor_hook, args[1]))
+        if kwargs.get("found_inf") is not None:
+            # GradScaler adds up the flags of the GPUs, and a fused optimiser skips its step only for a 1.
+            kwargs["found_inf"].clamp_(max=1)
+        return self._compute(func, args, kwargs)
+
+    def _compute(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         operands = [tensor for tensor in _operands(args, kwargs) if tensor.device in self._devices]
         device = operands[0].device if operands else None
         spans = device is not None and any(is_elsewhere(t, device, self._devices) for t in operands[1:])
+        if torch.compiler.is_compiling():
+            # The mode must not break the graph: a layer is compiled without it, and recomputed under it.
+            if spans and not _takes_several_devices(func):
+                return self._trace_on_one_device(func, operands, args, kwargs)
+            return func(*args, **kwargs)
+
+        self._has_custom_functions |= is_in_custom_forward()
         if spans and name_of(func) == "__set__" and (self.is_in_model or id(args[0]) in self._weights):
             return func(args[0], args[1].to(device))
         if spans and not _takes_several_devices(func):
             return self._on_one_device(func, operands, args, kwargs)
+        return self._run(func, _named_device(kwargs) or device, args, kwargs)
 
-        if self.is_in_model and (device := _named_device(kwargs) or device) is not None:
-            self._stream.move_to(device)
-        return func(*args, **kwargs)
+    def make_current(self, device: torch.device) -> None:
+        """Make ``device`` the current GPU, if it is one of the model's."""
+        if device.type == "cuda" and device in self._devices and device.index != torch.cuda.current_device():
+            torch.cuda.set_device(device)
 
     def _differentiate(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a backward pass in this thread, so that the GPUs take turns in its recomputations too."""
-        was_in_model = self.is_in_model
-        with torch.autograd.set_multithreading_enabled(False):
-            if was_in_model:  # The forward pass differentiates, and its stream continues.
-                return func(*args, **kwargs)
-            try:
-                with self._stream.recomputing():
-                    return func(*args, **kwargs)
-            finally:
-                self.is_in_model = False
+        """Run a backward pass under the mode, and in this thread, so that the GPUs take turns in it too."""
+        roots = [args[0]] if isinstance(args[0], Tensor | GradientEdge) else args[0]
+        keyword = _BACKWARD_PASSES[func]
+        gradients = kwargs.get(keyword)
+        if gradients is None:
+            gradients = [None] * len(roots)
+        elif isinstance(gradients, Tensor):
+            gradients = [gradients]
+
+        with ExitStack() as contexts:
+            contexts.callback(_restore_modes, _get_current_function_mode_stack())  # type: ignore[no-untyped-call]
+            contexts.enter_context(torch.autograd.set_multithreading_enabled(False))
+            contexts.enter_context(self._backward_pass())
+            if self._has_custom_functions:
+                contexts.enter_context(custom_gradients_on_input_devices(roots))
+            return func(*args, **{**kwargs, keyword: self._then_entered(gradients)})
+
+    def _then_entered(self, gradients: Iterable[Tensor | None]) -> Iterator[Tensor | None]:
+        """Yield the gradients that begin a backward pass, and then enter the mode.
+
+        Autograd runs Python code under the modes that the pass begins with. Entered any earlier, the mode
+        would be handed the same call again. Only the newest torch has ``redispatch_function`` for that.
+        """
+        yield from gradients
+        self.switch(on=True)
 
     def _on_one_device(
         self,
@@ -97,19 +159,78 @@ class SpanningOperations(TorchFunctionMode):
         kwargs: Mapping[str, Any],
     ) -> Any:
         written = written_by(func, operands, kwargs)
-        device = _cheapest_device(operands) if written is None else written.device
+        device = (accumulating_device() or _cheapest_device(operands)) if written is None else written.device
         copies = {id(t): Copy.to(t, device) for t in operands if is_elsewhere(t, device, self._devices)}
         args, kwargs = pytree.tree_map_only(
             Tensor,
             lambda tensor: copies[id(tensor)].moved if id(tensor) in copies else tensor,
             (args, kwargs),
         )
-        if self.is_in_model:
-            self._stream.move_to(device)
-        outputs = func(*args, **kwargs)
+        outputs = self._run(func, device, args, kwargs)
         for copy in copies.values():
             copy.write_back()
         return outputs
+
+    def _trace_on_one_device(
+        self,
+        func: Callable[..., Any],
+        operands: Sequence[Tensor],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Any:
+        """Compute where the result is written, or else with the first operand, in code that Dynamo traces."""
+        device = _operands([kwargs.get("out"), *operands], {})[0].device
+
+        def move(tensor: Tensor) -> Tensor:
+            return tensor.to(device) if is_elsewhere(tensor, device, self._devices) else tensor
+
+        args, kwargs = pytree.tree_map_only(Tensor, move, (args, kwargs))
+        return func(*args, **kwargs)
+
+    def _run(
+        self,
+        func: Callable[..., Any],
+        device: torch.device | None,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Any:
+        """Call ``func``, which computes on ``device``, with the random numbers of the unsplit model."""
+        if device is None:
+            return func(*args, **kwargs)
+        if self.is_in_model:
+            self._stream.move_to(device)
+            outputs = func(*args, **kwargs)
+        else:
+            outputs = self._run_outside_model(func, device, args, kwargs)
+        if self.is_in_model or AUTOGRAD.is_bw:
+            self.make_current(outputs.device if isinstance(outputs, Tensor) else device)
+        return outputs
+
+    def _run_outside_model(
+        self, func: Callable[..., Any], device: torch.device, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        # A checkpoint asks each argument for its GPU, reads their devices, and saves those GPUs' generators.
+        if func is Tensor.get_device and (torch.is_grad_enabled() or is_in_custom_forward()):
+            self.is_checkpointing = True
+            self._stream.show(device)
+            return func(*args, **kwargs)
+        if not (self.is_checkpointing or AUTOGRAD.is_bw) or name_of(func) == "device":
+            return func(*args, **kwargs)
+
+        self._stream.begin(None if AUTOGRAD.is_bw else self._devices[0])
+        try:
+            self._stream.move_to(device)
+            return func(*args, **kwargs)
+        finally:
+            self._stream.end()
+
+
+def _restore_modes(modes: Sequence[TorchFunctionMode]) -> None:
+    """Make ``modes`` the thread's stack again. A default device's mode may have returned on top of ours."""
+    for _ in range(torch._C._len_torch_function_stack()):
+        torch._C._pop_torch_function_stack()
+    for mode in modes:
+        torch._C._push_on_torch_function_stack(mode)
 
 
 def _operands(args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:

@@ -3,27 +3,25 @@
 A *layer* has all its tensors on one device. It gets its inputs there, runs with that GPU as the current one,
 and pays for no mode. A *container* has tensors on several devices, and runs under
 :class:`SpanningOperations`. The outermost call returns its outputs on the model's first device.
+Python code in a backward pass runs under the mode as well, except for the layers that it calls.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Final, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.module_tracker import ModuleTracker
 
 from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.core.slots import Slot
 from hpc_fl.parallel.untraced.generators import SharedStream
+from hpc_fl.parallel.untraced.limits import explained_device_errors
 from hpc_fl.parallel.untraced.moving import ArgumentInspector, Copy, is_elsewhere, map_outputs, map_tuples
-from hpc_fl.parallel.untraced.operations import SpanningOperations
-
-_AUTOGRAD: Final = ModuleTracker()
-"""Only asked whether a backward pass is running."""
+from hpc_fl.parallel.untraced.operations import AUTOGRAD, SpanningOperations
 
 
 @dataclass(slots=True)
@@ -35,7 +33,7 @@ class _Call:
         mode_before: Whether the caller runs under the mode.
         output_device: The device on which the caller needs the outputs, or None if any will do.
         device: The device of a layer that runs without the mode, and otherwise None.
-        gpu: The context that has made a layer's GPU the current one.
+        gpu: The context that makes the caller's GPU the current one again.
         copies: The arguments that were copied to the layer's device.
     """
 
@@ -58,7 +56,7 @@ class Turns:
     def __init__(self, devices: tuple[torch.device, ...], weights: frozenset[int] = frozenset()) -> None:
         self.devices = devices
         self._stream = SharedStream(devices)
-        self._mode = SpanningOperations(devices, self._stream, weights)
+        self._mode = SpanningOperations(devices, self._stream, weights, self._backward_pass)
         self._inspector = ArgumentInspector(devices)
         self._calls: list[_Call] = []
         # The ids of the modules that were last called from outside. Their recomputation must return alike.
@@ -80,11 +78,40 @@ class Turns:
         depth = len(self._calls)
         self._mode.switch(on=True)
         try:
-            yield
+            with explained_device_errors():
+                yield
         finally:
-            while len(self._calls) > depth:  # No hook is called after a KeyboardInterrupt.
-                self.leave(self._calls[-1].module, (), None)
+            self._leave_until(depth)
+            if not mode_before:
+                self._mode.is_checkpointing = False
+                self._stream.withdraw()
             self._mode.switch(on=mode_before)
+
+    @contextmanager
+    def _backward_pass(self) -> Iterator[None]:
+        """Surround a backward pass. If the model itself has begun the pass, its calls are set aside."""
+        interrupted = self._calls, self._is_recomputing, self._mode.is_in_model
+        self._calls = []
+        self._mode.is_in_model = False
+        try:
+            with self._current_gpu() or nullcontext(), self._stream.backward_pass():
+                try:
+                    yield
+                finally:
+                    self._leave_until(0)
+        finally:
+            self._calls, self._is_recomputing, self._mode.is_in_model = interrupted
+
+    def _leave_until(self, depth: int) -> None:
+        """End the calls that a KeyboardInterrupt has left, after which no hook is called."""
+        while len(self._calls) > depth:
+            self.leave(self._calls[-1].module, (), None)
+
+    def _current_gpu(self) -> torch.cuda.device | None:
+        """Return a context that keeps the current GPU, and returns to it in the end. None without GPUs."""
+        if any(device.type == "cuda" for device in self.devices):
+            return torch.cuda.device(torch.cuda.current_device())
+        return None
 
     def enter(
         self, anchor: Slot | None, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -92,11 +119,15 @@ class Turns:
         """Begin a call, as a forward pre-hook. ``anchor`` is a layer's tensor, or None for a container."""
         call = _Call(module, self._mode.is_active, self._calls[-1].device if self._calls else None)
         self._mode.switch(on=False)
+        if not self._calls or not call.mode_before:  # Under the mode, the current GPU follows the data.
+            call.gpu = self._current_gpu()
         if not self._calls:
             self._begin(call, args, kwargs)
         elif not self._is_recomputing:
             self._outermost.discard(id(module))
         self._calls.append(call)
+        if call.gpu is not None:
+            call.gpu.__enter__()  # type: ignore[no-untyped-call]
 
         # The tensor is asked each time, because a copy of the model may have been moved.
         device = None if anchor is None else anchor.tensor.device
@@ -116,9 +147,7 @@ class Turns:
         args = map_tuples(bring, args)
         kwargs = {name: map_tuples(bring, argument) for name, argument in kwargs.items()}
         self._stream.move_to(device)
-        if device.type == "cuda":
-            call.gpu = torch.cuda.device(device)
-            call.gpu.__enter__()  # type: ignore[no-untyped-call]
+        self._mode.make_current(device)
         call.device = None if needs_mode else device
         self._mode.switch(on=needs_mode)
         return args, kwargs
@@ -140,8 +169,8 @@ class Turns:
                 call.gpu.__exit__(None, None, None)
             if not self._calls:
                 self._end()
-            # Checkpointed code may continue after this layer, and no container turns the mode on for it.
-            # Autograd restores the thread's modes when that recomputation's node has run.
+            # In a backward pass that began without the mode, checkpointed code may continue after this
+            # layer. Autograd restores the thread's modes when that recomputation's node has run.
             self._mode.switch(on=call.mode_before or (self._is_recomputing and not self._calls))
         return outputs
 
@@ -155,13 +184,15 @@ class Turns:
 
     def _begin(self, call: _Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Begin an outermost call: a forward pass, or a layer's recomputation in the backward pass."""
-        self._is_recomputing = _AUTOGRAD.is_bw
+        self._is_recomputing = AUTOGRAD.is_bw
         self._mode.is_in_model = True
         if not self._is_recomputing:
             self._outermost.add(id(call.module))
             self._stream.begin(self.devices[0])
-        elif not call.mode_before:
-            # A recomputation begins here, and has restored the generator of its arguments' GPU.
+        elif call.mode_before:
+            self._stream.begin()
+        else:
+            # The pass began without the mode. A recomputation has restored its arguments' generator.
             places = (tensor.device for tensor in tensors_in((args, kwargs)) if tensor.is_cuda)
             self._stream.begin(next(places, self.devices[0]))
         if id(call.module) in self._outermost:
@@ -169,9 +200,8 @@ class Turns:
 
     def _end(self) -> None:
         self._constants.clear()
-        if not self._is_recomputing:
-            self._mode.is_in_model = False
-            self._stream.end(self.devices[0])
+        self._mode.is_in_model = False
+        self._stream.end()
 
     def _copy_for(self, call: _Call, tensor: Tensor, device: torch.device) -> Tensor:
         """Return an argument on the layer's device, and remember a copy for its writes."""
