@@ -146,3 +146,15 @@ def test_an_error_of_the_users_train_method_is_not_blamed_on_the_kernels(tmp_pat
 
     with pytest.raises(KeyError):
         tiny_llama.train(tmp_path / "run", lambda: Failing(load()), device="cuda")
+
+
+@pytest.mark.parametrize(
+    "parallel", [{}, {"stages": 2}, {"stages": 2, "trace": False}], ids=["whole", "traced", "untraced"]
+)
+def test_the_result_calls_the_kernels_only_on_a_gpu(tmp_path, load, launches, parallel):
+    result = tiny_llama.train(tmp_path / "run", load, device="cuda", parallel=parallel)
+    launches.clear()
+    device = result.model.device
+    for training in (False, True):
+        result.model.train(training)(tiny_llama.TOKENS.to(device))
+    assert bool(launches) == (device.type == "cuda") == (not parallel)

@@ -17,7 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.core.slots import named_tensors, named_weights
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.errors import HpcFlError
+from hpc_fl.errors import HpcFlError, ModelError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred.attached import moves_itself, with_attached
 from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
@@ -49,6 +49,9 @@ def build_deferred(
     Returns:
         The module, and the reason why its weights are in host memory (None if they are not). In both cases
         every initialised dense parameter and large buffer is a :class:`DeferredTensor`.
+
+    Raises:
+        ModelError: If the second call runs out of a GPU's memory.
     """
     recorder = _Recorder()
     reason = None
@@ -64,7 +67,7 @@ def build_deferred(
     recorder.cache.trim(size=0)
     if reason is not None:
         recorder.reset_generators()
-        module = factory()
+        module = _build_whole(factory, reason)
 
     disable_compilation(module)  # The compiler cannot work with deferred tensors.
     disable_hub_kernels(module)
@@ -75,6 +78,17 @@ def build_deferred(
             _defer_after_first_call(layer, device)
     module._apply(lambda tensor: tensor.to(device, dtype if tensor.is_floating_point() else None))  # type: ignore[no-untyped-call]
     return module, reason or host_memory_reason(module)
+
+
+def _build_whole(factory: Callable[[], nn.Module], reason: str) -> nn.Module:
+    try:
+        return factory()
+    except torch.OutOfMemoryError:
+        # With a cause, this would be reported as a single layer that does not fit.
+        raise ModelError(
+            f"the model does not fit on the GPU on which its function builds it, and {reason}. Build it on "
+            'the CPU, as from_pretrained does with device_map="cpu", and split it with parallel.stages.'
+        ) from None
 
 
 class _Recorder(TorchDispatchMode):
@@ -121,7 +135,7 @@ class _RawAccess(TorchFunctionMode):
         # No subclass can be made of a deferred tensor. transformers would go on after that error, and
         # allocate the whole model unquantised, so the recording ends at the first sight of such a weight.
         if args and moves_itself(args[0]) and not isinstance(args[0], DeferredTensor):
-            raise NotImplementedError(f"a {type(args[0]).__name__} needs its data at once")
+            raise NotImplementedError(f"weights of the class {type(args[0]).__name__} need their data")
         # This is `tensor.data = value`, with args = (tensor, value).
         if func == DATA.__set__ and isinstance(args[1], DeferredTensor):
             return assign_data(*args) if is_dense(args[0]) else func(args[0], args[1].expose())

@@ -55,10 +55,10 @@ def whole_layers(module: nn.Module, stages: int, cuts: Sequence[str] = ()) -> li
 def largest_layer_bytes(module: nn.Module, stages: int) -> int:
     """Return the bytes of the largest layer that stays whole."""
     tensors = named_tensors(module)
-    sizes = [0]
+    largest = 0
     for layer in whole_layers(module, stages):
-        sizes.append(sum(_bytes_of(tensors[name]) for name in layer.tensors))
-    return max(sizes)
+        largest = max(largest, sum(_bytes_of(tensors[name]) for name in layer.tensors))
+    return largest
 
 
 def ends_at_cuts(layers: Sequence[WholeLayer], cuts: Sequence[str]) -> tuple[int, ...]:
