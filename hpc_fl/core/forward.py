@@ -120,6 +120,12 @@ def read_by_convention(returned: object) -> Output:
     return Output(logits if isinstance(logits, Tensor) else None, mean)
 
 
+def names_logits(returned: object) -> bool:
+    """Return whether the return value of a module has a tensor under the name ``logits``."""
+    logits = returned.get("logits") if isinstance(returned, Mapping) else getattr(returned, "logits", None)
+    return isinstance(logits, Tensor)
+
+
 def logits_of(returned: object) -> Tensor:
     """Return the logits in the return value of a module, or raise ModelError if it has none."""
     logits = returned if isinstance(returned, Tensor) else read_output(returned).logits
@@ -161,6 +167,8 @@ class ModelCall:
         additive: Whether the module's loss is such a mean at all, so that batches can be combined exactly.
         unused_loss: Whether the module returns a loss that ignores the targets, and so is not the task's.
         unused_labels: Why the module does not get the targets, although ``forward`` names them.
+        may_return_losses: Whether the tensor that is read as the logits has one value for each sample, and
+            changes with the targets, as the samples' losses do.
         preshifted: Whether a causal language model gets no targets because they already are the next tokens.
         task: The name of the built-in loss that the module's own one corresponds to, if any.
         classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
@@ -178,6 +186,7 @@ class ModelCall:
     additive: bool = True
     unused_loss: bool = False
     unused_labels: str | None = None
+    may_return_losses: bool = False
     preshifted: bool = False
     task: str | None = None
     classes_first: bool = False

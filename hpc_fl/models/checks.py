@@ -18,6 +18,7 @@ from hpc_fl.core.forward import (
     Output,
     describe_inputs,
     invoke,
+    read_by_convention,
     read_output,
 )
 from hpc_fl.core.input_gradients import lacks_gradients
@@ -83,6 +84,8 @@ class TrialResult:
         other_outputs: The tensors with dimensions that follow the logits in a tuple, without their values.
         probabilities: The modes, of "eval" and "train", in which the outputs are known to be probabilities.
         calls_bce: Whether such a module computes torch's ``binary_cross_entropy`` itself.
+        is_only_tensor: Whether the outputs count as logits only because a mapping or dataclass has no other
+            tensor.
     """
 
     outputs: Tensor
@@ -93,6 +96,7 @@ class TrialResult:
     other_outputs: tuple[Tensor, ...] = ()
     probabilities: tuple[str, ...] = ()
     calls_bce: bool = False
+    is_only_tensor: bool = False
 
 
 @torch.no_grad()
@@ -126,7 +130,7 @@ def trial_forward(
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
             _forward(module.eval(), call, x, targets)  # initialises lazy layers, but no running statistics
         with preserved_buffers(module) as changed:
-            (logits, loss), other_outputs, call = _forward(module.train(), call, x, targets)
+            returned, (logits, loss), call = _forward(module.train(), call, x, targets)
             smallest_batch = 1
             try:
                 call(module, *(single or (x[:1], None)))
@@ -137,7 +141,16 @@ def trial_forward(
     if loss is not None and not call.own_loss:  # The module has computed it without the targets.
         call = replace(call, own_loss=logits is None, unused_loss=logits is not None)
     outputs = torch.zeros(0, dtype=torch.float32) if logits is None else logits
-    return TrialResult(outputs, frozenset(changed), smallest_batch, call, targets, other_outputs)
+    is_only_tensor = logits is not None and read_by_convention(returned).logits is None
+    return TrialResult(
+        outputs,
+        frozenset(changed),
+        smallest_batch,
+        call,
+        targets,
+        _other_outputs(returned),
+        is_only_tensor=is_only_tensor,
+    )
 
 
 def without_trial(module: nn.Module) -> TrialResult:
@@ -176,8 +189,8 @@ def _column_advice(x: Any, call: ModelCall) -> str:
 
 def _forward(
     module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None
-) -> tuple[Output, tuple[Tensor, ...], ModelCall]:
-    """Return the module's output, :attr:`TrialResult.other_outputs`, and the convention that has worked."""
+) -> tuple[object, Output, ModelCall]:
+    """Return what the module returns, the output that is read from it, and the convention that has worked."""
     given = f"samples of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else describe_inputs(x)
     arguments = call.arguments(x, targets, input_dtype(module))
     versions = [(leaf, leaf._version) for leaf in arguments if isinstance(leaf, Tensor)]
@@ -203,14 +216,16 @@ def _forward(
         )
     if any(leaf._version != version for leaf, version in versions):
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
+    return returned, output, call
 
+
+def _other_outputs(returned: object) -> tuple[Tensor, ...]:
     # In a plain tuple, the first tensor with dimensions is the logits. Keep the shapes of the others.
     unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
     shapes = [
         item.shape for item in unnamed if isinstance(item, Tensor) and item.dim() and not item.is_nested
     ]
-    other_outputs = tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
-    return output, other_outputs, call
+    return tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

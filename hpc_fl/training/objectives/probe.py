@@ -30,7 +30,15 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.backends import agrees_despite_tf32
-from hpc_fl.core.forward import PLAIN_CALL, Labelled, ModelCall, Output, read_by_convention, read_output
+from hpc_fl.core.forward import (
+    PLAIN_CALL,
+    Labelled,
+    ModelCall,
+    Output,
+    names_logits,
+    read_by_convention,
+    read_output,
+)
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import TARGET_KEYS, Batch
@@ -102,6 +110,8 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
                 call = _LossProbe(module, call, batch, output).described()
             elif call.label_key is None:
                 call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
+            else:
+                call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
     for layer, training in modes.items():
         layer.training = training
     return call
@@ -313,6 +323,25 @@ def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool
         return True
     other_targets = (batch.targets == 0).to(batch.targets.dtype)
     return not isclose(reference, loss_with(other_targets), rel_tol=_NOISE)
+
+
+def _may_return_losses(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the module's unnamed output is one value for each sample that depends on the targets."""
+    if batch.targets is None:
+        return False
+    in_training = replace(call, trains_for_loss=True)
+
+    def read_unnamed(returned: object) -> Output:
+        return _NO_OUTPUT if names_logits(returned) else read_output(returned)
+
+    values = attempt(module, in_training, batch, read_unnamed).logits
+    if values is None or values.numel() != batch.rows:
+        return False
+    other_targets = (batch.targets == 0).to(batch.targets.dtype)
+    other_values = attempt(module, in_training, replace(batch, targets=other_targets)).logits
+    if other_values is None or other_values.shape != values.shape:
+        return False
+    return not torch.allclose(values, other_values, rtol=_NOISE, atol=0, equal_nan=True)
 
 
 def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequence[ModelCall]) -> str | None:

@@ -8,6 +8,7 @@ from typing import Final
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from hpc_fl import data
 from hpc_fl.comm.control import allgather_integers
@@ -16,6 +17,7 @@ from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
+from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import float_label_advice, has_flat_targets
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
@@ -48,7 +50,7 @@ from hpc_fl.training.objectives.target_shapes import with_target_shape
 _CHECKED_PARTIES: Final = 100
 """The number of parties whose targets are checked before the start, if rows are read lazily."""
 _CHECKED_SAMPLES: Final = 64
-"""The number of samples on which the alignment of a causal model's labels is checked."""
+"""The number of samples on which a language model's labels are compared with its inputs."""
 _FIRST_IS_SCORED: Final = (
     "Of a tuple, the first tensor is scored: return the logits first, or as {'logits': ...}."
 )
@@ -101,6 +103,8 @@ def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
 
 def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
     """Yield a sentence if the scored outputs are no logits, or may be another tensor than the user means."""
+    if not isinstance(loss, OwnLoss | CustomLoss):  # The user's own loss knows what it gets.
+        yield from _misread_output_notices(trial, loss, parties.store)
     if trial.outputs.is_complex() and not isinstance(loss, OwnLoss):
         yield (
             "warning: the model's outputs are complex, and the loss gets only their real parts. Return "
@@ -135,6 +139,44 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
         )
     elif widths:
         yield f"the scored tensor has {width} outputs. {_FIRST_IS_SCORED}"
+
+
+def _misread_output_notices(trial: TrialResult, loss: Loss, store: PartyStore) -> Iterator[str]:
+    """Yield a warning if the tensor that a built-in loss scores may be losses or hidden states."""
+    call = trial.call
+    if call.may_return_losses:
+        yield (
+            f"warning: the model needs {call.label_key!r} and returns one value for each sample, which "
+            "training takes as a prediction and fits to the targets. If these values are losses, return them "
+            "as {'loss': ...}. If they are predictions, return them as {'logits': ...}."
+        )
+    if not (trial.is_only_tensor and call.plain and loss.classifies):
+        return
+    if trial.targets is None or trial.targets.dim() != 2:
+        return
+    batch = store.example(_CHECKED_SAMPLES)
+    if batch is not None and _targets_are_an_input(call, batch):
+        yield (
+            "warning: the targets equal the inputs, and the model returns neither 'logits' nor a loss. Its "
+            f"only tensor, of width {_width(trial.outputs, loss)}, is scored as logits, so it learns to copy "
+            "its input. Load a language model with its head, as AutoModelForCausalLM does. If copying is "
+            "intended, return the tensor as {'logits': ...}."
+        )
+
+
+def _targets_are_an_input(call: ModelCall, batch: Batch) -> bool:
+    """Return whether the labels that are not ignored vary, and equal a tensor that the model gets."""
+    targets = batch.targets
+    if targets is None:
+        return False
+    counted = targets != IGNORED
+    if len(targets[counted].unique()) < 2:
+        return False
+    for given in pytree.tree_leaves(call.arguments(batch.inputs, None, torch.float32)):
+        is_like_targets = isinstance(given, Tensor) and given.shape == targets.shape
+        if is_like_targets and not given.is_floating_point() and (given == targets)[counted].all():
+            return True
+    return False
 
 
 def _task(dataset: data.Dataset, targets: Tensor) -> str:

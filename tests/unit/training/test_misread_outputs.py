@@ -1,0 +1,124 @@
+"""A run warns if the tensor that it reads as the logits is probably the losses, or a hidden state."""
+
+from functools import partial
+
+import pytest
+import torch
+from laws.training_laws import QUIET
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import solo
+
+GENERATOR = torch.Generator().manual_seed(0)
+X = torch.randn(9, 4, generator=GENERATOR)
+TOKENS = torch.randint(11, (9, 5), generator=GENERATOR)
+LOSSES = "returns one value for each sample"
+COPIES = "learns to copy its input"
+FORMS = {
+    "dictionary": lambda tensor: {"anything": tensor},
+    "tensor": lambda tensor: tensor,
+    "column": lambda tensor: (tensor[:, None],),
+    "logits": lambda tensor: {"logits": tensor},
+    "loss": lambda tensor: {"loss": tensor},
+}
+
+
+@pytest.fixture
+def said(tmp_path, caplog):
+    """A function that trains a model on samples, and returns the run's warnings."""
+
+    def train(model, samples, **training):
+        settings = {"rounds": 1, "parties": 1, "telemetry": QUIET}
+        config = hpc_fl.make_config(settings | {"training": {"steps": 1, "executor": "loop"} | training})
+        data = hpc_fl.from_torch({0: samples}, samples)
+        hpc_fl.train(config, model=model, dataset=data, transport=solo(), run_dir=tmp_path)
+        return caplog.text
+
+    return train
+
+
+class TakesLabels(nn.Module):
+    def __init__(self, compute, form="dictionary", outputs=1):
+        super().__init__()
+        self.line = nn.Linear(4, outputs)
+        self.compute = compute
+        self.form = FORMS[form]
+
+    def forward(self, x, labels):
+        return self.form(self.compute(self.line(x), labels))
+
+
+def squared_errors(outputs, labels):
+    return (outputs.flatten() - labels.flatten()) ** 2
+
+
+def mean_of_outputs(outputs, _targets):
+    return outputs.flatten()
+
+
+LINE = list(zip(X, X[:, 0], strict=True))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_errors_for_each_sample_get_a_warning_unless_they_are_named(said, form):
+    text = said(partial(TakesLabels, squared_errors, form), LINE)
+    assert text.count(LOSSES) == (form not in ("logits", "loss"))
+
+
+def test_the_users_loss_may_take_errors(said):
+    assert LOSSES not in said(partial(TakesLabels, squared_errors), LINE, loss=f"{__name__}:mean_of_outputs")
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+def test_a_teacher_forced_model_gets_no_warning(said, steps):
+    def forced(outputs, labels):
+        return outputs + nn.functional.pad(labels[:, :-1], (1, 0))
+
+    samples = list(zip(X, X[:, :steps], strict=True))
+    assert "warning" not in said(partial(TakesLabels, forced, outputs=steps), samples)
+
+
+class Tokens(nn.Module):
+    def __init__(self, form="dictionary", width=16):
+        super().__init__()
+        self.table = nn.Embedding(11, width)
+        self.form = FORMS[form]
+
+    def forward(self, input_ids):
+        return self.form(self.table(input_ids))
+
+
+def texts(labels):
+    return [{"input_ids": row, "labels": label} for row, label in zip(TOKENS, labels, strict=True)]
+
+
+@pytest.mark.parametrize(
+    "samples",
+    [texts(TOKENS), texts(TOKENS.where(torch.arange(5) > 1, -100)), list(zip(TOKENS, TOKENS, strict=True))],
+    ids=["all", "prompts ignored", "pairs"],
+)
+@pytest.mark.parametrize("width", [11, 16])
+def test_an_unnamed_tensor_that_is_fitted_to_the_inputs_gets_a_warning(said, samples, width):
+    assert said(partial(Tokens, width=width), samples).count(COPIES) == 1
+
+
+@pytest.mark.parametrize(
+    ("form", "labels"), [("dictionary", TOKENS.roll(-1, 1)), ("logits", TOKENS), ("tensor", TOKENS)]
+)
+def test_other_targets_and_plain_logits_get_no_warning(said, form, labels):
+    assert "warning" not in said(partial(Tokens, form), texts(labels))
+
+
+def test_an_autoencoder_of_floats_gets_no_warning(said):
+    class Autoencoder(nn.Linear):
+        def forward(self, x):
+            return {"sample": super().forward(x)}
+
+    assert "warning" not in said(partial(Autoencoder, 4, 4), list(zip(X, X, strict=True)))
+
+
+def test_gpt2_without_its_head_gets_a_warning(said):
+    transformers = pytest.importorskip("transformers")
+    shape = transformers.GPT2Config(vocab_size=11, n_embd=16, n_layer=1, n_head=2, n_positions=8)
+    assert COPIES in said(partial(transformers.GPT2Model, shape), texts(TOKENS))
