@@ -70,9 +70,8 @@ def from_arrays(
     )
     groups = None if groups is None else _as_numpy(name, "groups", groups)
     groups_test = None if groups_test is None else _as_numpy(name, "groups_test", groups_test)
-    train = ArraySource(x, y, groups)
-    test = ArraySource(x_test, y_test, groups_test)
-    train.given = test.given = GivenPair()
+    train = ArraySource(x, y, groups, given=GivenPair())
+    test = ArraySource(x_test, y_test, groups_test, given=GivenPair())
 
     # Floating-point targets mean regression, so the two sets must agree on that. Integer kinds may differ.
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
@@ -83,6 +82,8 @@ def from_arrays(
                 f"{name}: classes={classes} but y is {y.dtype}: store labels as int64, or leave classes out"
             )
         return Dataset(name, train, test, None)
+    if train.label_refusal is not None:
+        return Dataset(name, train, test, classes)
     # Masks and multi-label targets: unlike tokens, they have no number of classes to infer.
     if y.ndim > 1 and (y.shape != x.shape or (x.dtype.kind == "f" and classes is None)):
         if classes is not None and y.shape[-1] not in x.shape[1:] and y.ndim == 2:

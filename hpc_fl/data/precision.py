@@ -76,16 +76,19 @@ class Blurred(NamedTuple):
             )
 
 
-def find_blurred(sources: Sequence[Source]) -> Blurred:
-    """Compare some samples of the sources with their rounded values."""
+def find_blurred(sources: Sequence[Source], *, only_as_loader: bool = False) -> Blurred:
+    """Compare some samples of the sources with their rounded values.
+
+    With ``only_as_loader``, the run reads nothing but a DataLoader's batches, in the user's own dtypes.
+    """
     inputs = targets = False
-    for batch in _unrounded_samples(sources):
+    for batch in _unrounded_samples(sources, only_as_loader):
         inputs |= any(map(_is_blurred, replace(batch, targets=None).tensors()))
         targets |= batch.targets is not None and _is_blurred(batch.targets)
     return Blurred(inputs, targets)
 
 
-def _unrounded_samples(sources: Sequence[Source]) -> Iterator[Batch]:
+def _unrounded_samples(sources: Sequence[Source], only_as_loader: bool) -> Iterator[Batch]:
     """Yield evenly spaced samples, with their float64 values as they are.
 
     Every source of float64 arrays gives a batch. Of the sources that decode their samples, which is slow,
@@ -94,7 +97,9 @@ def _unrounded_samples(sources: Sequence[Source]) -> Iterator[Batch]:
     has_decoded = False
     for source in sources:
         if isinstance(source, ConcatSource):
-            yield from _unrounded_samples(source.parts)
+            yield from _unrounded_samples(source.parts, only_as_loader)
+        elif only_as_loader and not (isinstance(source, ArraySource) and source.given is None):
+            continue
         elif isinstance(source, ArraySource) and not is_lazy(source) and (arrays := source.unrounded()):
             count = max(_FEWEST_SAMPLES, _COMPARED_VALUES // max(1, prod(source.shape)))
             yield read_batch(arrays, _spaced(source, count))

@@ -110,6 +110,7 @@ class BatchSource(ABC):
         class_names: The names of the classes in the order of their numbers, if the data set declares them.
         forms: The forms in which the user's functions can get a batch, if they are known.
         refusal: Why the batches cannot be divided into inputs and targets, if they cannot.
+        label_refusal: Why the labels are no classes, although they are the targets.
     """
 
     shape: tuple[int, ...]
@@ -123,6 +124,7 @@ class BatchSource(ABC):
     class_names: list[str] | None = None
     forms: Forms | None = None
     refusal: str | None = None
+    label_refusal: str | None = None
 
     @abstractmethod
     def __len__(self) -> int: ...
@@ -187,13 +189,15 @@ class ArraySource:
             float32.
         people: Each sample's person, as integers (n,). Held-out shares, minimum counts and confidence
             intervals then go by person.
+        given: Set if the arrays are the user's own, which ``training.batches: loader`` yields as they are.
+            Only the run then knows whether their labels must be classes.
 
     Raises:
-        DataError: If the shapes or dtypes are invalid, or a label is negative.
+        DataError: If the shapes or dtypes are invalid, or a label is negative and ``given`` is not set.
     """
 
-    given: GivenPair | None = None
-    """Set if the arrays are the user's own, whose dtypes ``training.batches: loader`` keeps."""
+    label_refusal: str | None = None
+    """Why the integer targets are no classes. ``labels`` then only numbers them for a partition."""
 
     def __init__(
         self,
@@ -203,6 +207,7 @@ class ArraySource:
         *,
         transform: Callable[[Array], Array] | None = None,
         people: Array | None = None,
+        given: GivenPair | None = None,
     ) -> None:
         require_unmasked(x, "x")
         require_unmasked(y, "y")
@@ -220,7 +225,16 @@ class ArraySource:
         self._y_dtype = _target_dtype(y.dtype)
         self._transform = transform
         self.shape: tuple[int, ...] = x.shape[1:]
-        self.labels = _labels(self._y) if self._y_dtype == np.int64 and y.ndim == 1 else None
+        self.given = given
+        self.labels = np.array(y, np.int64) if self._y_dtype == np.int64 and y.ndim == 1 else None
+        if self.labels is not None and (smallest := self.labels.min(initial=0)) < 0:
+            self.label_refusal = (
+                f"label {smallest} is negative: number the classes 0, 1, 2, ..., or give the targets of a "
+                "regression as floats"
+            )
+            if given is None:
+                raise DataError(self.label_refusal)
+            self.labels = np.unique(self.labels, return_inverse=True)[1].astype(np.int64)
         self.groups = None if groups is None else _one_integer_each("groups", groups, len(x))
         self.people = None if people is None else _one_integer_each("people", people, len(x))
 
@@ -374,7 +388,14 @@ def target_labels(source: Source) -> Int64Array | None:
     """Return the source's labels if the model learns them, and None if they only serve a partition."""
     if isinstance(source, ConcatSource) and any(target_labels(part) is None for part in source.parts):
         return None
+    if label_refusal(source) is not None:
+        return None
     return None if isinstance(source, BatchSource) and not source.labels_are_targets else source.labels
+
+
+def label_refusal(source: Source) -> str | None:
+    """Return why the source's integer targets are no classes, which only the user's functions can take."""
+    return source.label_refusal if isinstance(source, ArraySource | BatchSource) else None
 
 
 def has_flat_targets(source: Source) -> bool:
@@ -444,16 +465,6 @@ def _target_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
     if dtype.kind in "iub":
         return np.dtype(np.int64)
     raise DataError(f"y is {dtype}: store labels or tokens as int64, targets as float32")
-
-
-def _labels(y: Array) -> Int64Array:
-    labels = np.array(y, np.int64)
-    if len(labels) and labels.min() < 0:
-        raise DataError(
-            f"label {labels.min()} is negative: number the classes 0, 1, 2, ..., or give the targets of a "
-            "regression as floats"
-        )
-    return labels
 
 
 def _one_integer_each(name: str, values: Array, n: int) -> Int64Array:

@@ -16,7 +16,7 @@ import numpy as np
 from hpc_fl.data.arrays import from_arrays
 from hpc_fl.data.local import FirstReading, LocalData, check_columns
 from hpc_fl.data.provenance import Provenance, of_inferred_classes
-from hpc_fl.data.source import Dataset
+from hpc_fl.data.source import Dataset, label_refusal
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.array_files import read_npz
 from hpc_fl.tables.checks.identifier_names import name_hint
@@ -164,9 +164,12 @@ class FileReader:
             )
         y = y.astype(np.int64 if self.task == "classification" else np.float32)
         try:
-            return from_arrays(path.stem, x, y, x, y, classes=classes)
+            dataset = from_arrays(path.stem, x, y, x, y, classes=classes)
         except DataError as error:
             raise DataError(f"{path}: {error}") from error
+        if (refusal := label_refusal(dataset.train)) is not None:
+            raise DataError(f"{path}: {refusal}")
+        return dataset
 
     def _screen_numbers(self, path: Path, table: Table) -> Screened:
         screening = Screening(self.features, drops=False)

@@ -232,9 +232,7 @@ class Conversion:
             as_arrays = self.collate_fn is None and labels is None and not self.loading.on_demand
             if as_arrays and (pair := _tensor_pair(dataset)) is not None:
                 x, y = (part.detach().cpu().numpy() for part in pair)
-                arrays = ArraySource(x, y, groups)
-                arrays.given = GivenPair()
-                return arrays
+                return ArraySource(x, y, groups, given=GivenPair())
             on_demand = self.loading.on_demand is not False  # None, the default, counts as True here.
             source = MapSource(
                 dataset, collate, values, groups, labels_given=labels is not None, renewed=on_demand
@@ -351,8 +349,7 @@ def _in_memory(source: MapSource, *, collated: bool) -> ArraySource:
 
     x, y = (np.concatenate(column) for column in zip(*parts, strict=True))
     source_type = _ReadTogether if together else ArraySource
-    arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups)
-    arrays.given = source.pair
+    arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups, given=source.pair)
     if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
         raise DataError(
             "on_demand=False partitions by the targets, but labels differs from them. Use groups."

@@ -198,10 +198,11 @@ class MapSource(_Probed):
             return
         self.labels = labels.astype(np.int64) if self.labels_are_targets else numbered(labels)[0]
         if self.labels.min() < 0:
-            raise DataError(
+            self.label_refusal = (
                 f"sample {self.labels.argmin()} has the label {self.labels.min()}. Number the classes "
                 "from 0, and leave out samples without a label. Give the targets of a regression as floats."
             )
+            self.labels = numbered(labels)[0]
 
     def __len__(self) -> int:
         return self._length

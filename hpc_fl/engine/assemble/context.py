@@ -267,7 +267,8 @@ def make_context(
                 asked, with_float64_inputs(opened), transport, device, placement, before, unset=unset
             )
         if not parties.private:  # The warning is computed from the samples, without noise.
-            blurred = parties.blurred or find_blurred([parties.dataset.train])
+            only_as_loader = parties.stores is not None and not parties.stores.converts
+            blurred = parties.blurred or find_blurred([parties.dataset.train], only_as_loader=only_as_loader)
             rounded = blurred.warnings(opened.name, float64=float64)
             parties = replace(parties, notes=(*parties.notes, *rounded))
         del opened  # The parties hold what they need, so the rest of the data can be freed.

@@ -57,6 +57,8 @@ def as_encoding(samples):
 PAIRS = {
     "float labels": (TensorDataset(X.float(), LABELS.float()), None),
     "float64": (TensorDataset(X, X[:, 0]), None),
+    "signs": (TensorDataset(X.float(), 2 * LABELS - 1), None),
+    "listed signs": ([(x, 2 * int(label) - 1) for x, label in zip(X, LABELS, strict=True)], None),
     "mask": (TensorDataset(X.float(), LABELS.bool()), None),
     "bytes": (TensorDataset(X.to(torch.uint8), LABELS.to(torch.uint8)), None),
     "namedtuple": ([Pair(x.half(), float(label)) for x, label in zip(X, LABELS, strict=True)], None),
@@ -199,6 +201,57 @@ def test_a_run_that_needs_converted_batches_refuses_texts_as_targets(tmp_path, s
     samples, _ = CASES["texts"]
     with pytest.raises(DataError, match=r"must be one tensor.*training\.batches=loader"):
         batches_of(tmp_path, hpc_fl.from_torch(samples, samples), *settings, functions=functions)
+
+
+def every_entry(x, y):
+    """Return functions that make a run's data of the same two tensors, in each way."""
+    tensors = TensorDataset(x, y)
+    rows = list(zip(x, y, strict=True))
+    return {
+        "arrays": lambda: hpc_fl.from_arrays("mine", x, y, x, y),
+        "tensors": lambda: hpc_fl.from_torch(tensors, tensors),
+        "rows": lambda: hpc_fl.from_torch(rows, rows),
+        "read once": lambda: hpc_fl.from_torch(rows, rows, on_demand=False),
+        "parties": lambda: hpc_fl.from_torch({"a": tensors, "b": tensors}, tensors),
+    }
+
+
+SIGNS = every_entry(X.float(), 2 * LABELS - 1)
+STAMPS = every_entry(X + torch.tensor([0, 2**30, 0]), X[:, 0] + 2**30)
+
+
+@pytest.mark.parametrize("entry", SIGNS)
+def test_only_both_functions_with_a_loaders_batches_take_negative_labels(tmp_path, entry):
+    seen = batches_of(tmp_path / "both", SIGNS[entry](), LOADER, "partition=dirichlet", ranks=2)
+    assert_as_loader(seen, PAIRS["signs"][0])
+    with pytest.raises(DataError, match=r"training samples.*label -1.*training\.batches=loader"):
+        batches_of(tmp_path / "one", SIGNS[entry](), LOADER, functions=["local"])
+    with pytest.raises(DataError, match="label -1"):
+        batches_of(tmp_path / "converted", SIGNS[entry]())
+
+
+def test_a_sites_negative_label_is_refused(tmp_path):
+    with pytest.raises(DataError, match="label -1 is negative"):
+        batches_of(tmp_path, SIGNS["arrays"](), "data.local=true", functions=["local"])
+
+
+def test_a_negative_label_is_refused_in_the_test_set_and_with_its_partys_name(tmp_path):
+    signs = PAIRS["signs"][0]
+    classes = TensorDataset(X.float(), LABELS)
+    with pytest.raises(DataError, match="test samples: label -1 is negative"):
+        batches_of(tmp_path / "test", hpc_fl.from_torch(classes, signs))
+    with pytest.raises(DataError, match="samples of party b: label -1 is negative"):
+        batches_of(tmp_path / "party", hpc_fl.from_torch({"a": classes, "b": signs}, classes))
+
+
+@pytest.mark.parametrize("entry", STAMPS)
+def test_a_rounding_is_reported_only_if_it_happens(tmp_path, entry, caplog):
+    seen = batches_of(tmp_path / "exact", STAMPS[entry](), LOADER)
+    assert all(y.dtype == torch.float64 and torch.equal(y, x[:, 0] + 2**30) for x, y in seen)
+    assert "rounded" not in caplog.text
+    batches_of(tmp_path / "converted", STAMPS[entry]())
+    assert "inputs are rounded" in caplog.text
+    assert "targets are rounded" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -146,7 +146,7 @@ def _hosted(
             [party["text"] for party in parties] if local_data.test is None else [text_size(local_data.test)]
         ),
         people=RunPeople.of_sources(train, held_out if has_tests else train, local_data.test),
-        blurred=find_blurred(list(train.values())),
+        blurred=find_blurred(list(train.values()), only_as_loader=not stores.converts),
     )
 
 

@@ -20,7 +20,7 @@ from hpc_fl.core.rng import key
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.loader_form import forms_of
 from hpc_fl.data.loading.loader import Loader
-from hpc_fl.data.source import BatchSource, is_lazy, mapped_bytes, overlap_bytes
+from hpc_fl.data.source import BatchSource, is_lazy, label_refusal, mapped_bytes, overlap_bytes
 from hpc_fl.data.stores.on_demand import OnDemandStore, column_mask
 from hpc_fl.data.stores.streams import StreamSource, StreamStore
 from hpc_fl.engine.assemble.data.in_memory import options_needing_random_access, options_needing_tensors
@@ -58,6 +58,7 @@ class Stores:
     Attributes:
         loader: Reads all stores that are on demand.
         notes: Remarks for the start of the run.
+        converts: Whether the run needs converted batches, and not only those that a DataLoader yields.
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class Stores:
         self.notes: list[str] = []
         self._access: dict[Role, _Access] = {}
         self._as_loader = config.training.batches == "loader"
-        self._converts = config.calls_model or not self._as_loader
+        self.converts = config.calls_model or not self._as_loader
         self._has_noted_forms = False
 
     def on_demand(self, role: Role, sources: Sequence[data.Source]) -> bool:
@@ -90,18 +91,21 @@ class Stores:
             self._access[role] = self._allowed(role, wanted, sources)
         return self._access[role] > _Access.IN_MEMORY
 
-    def require_usable(self, role: Role, sources: Sequence[data.Source]) -> None:
-        """Raise DataError if the run needs inputs and targets, into which a batch cannot be divided."""
-        if not self._converts:
+    def require_usable(self, role: Role, sources: Sequence[data.Source], party: str | None = None) -> None:
+        """Raise DataError if the run needs inputs and targets, and a source's batches give no such pair."""
+        if not self.converts:
             return
+        owner = "" if party is None else f" of party {party}"
         for source in sources:
             if isinstance(source, data.ConcatSource):
-                self.require_usable(role, source.parts)
-            elif isinstance(source, BatchSource) and source.refusal is not None:
-                refusal = source.refusal if source.refusal.endswith(".") else f"{source.refusal}."
+                self.require_usable(role, source.parts, party)
+                continue
+            refusal = source.refusal if isinstance(source, BatchSource) else None
+            refusal = refusal or label_refusal(source)
+            if refusal is not None:
                 raise DataError(
-                    f"the {role} samples: {refusal} Batches of any form work with both local= and "
-                    "evaluate=, under training.batches=loader."
+                    f"the {role} samples{owner}: {refusal.removesuffix('.')}. Batches of any form work with "
+                    "both local= and evaluate=, under training.batches=loader."
                 )
 
     def of_partition(
@@ -151,6 +155,8 @@ class Stores:
         present = {party: source for party, source in sources.items() if source is not None}
         counts = [0 if source is None else len(source) for source in sources.values()]
         held_out = role == "test"
+        for party, source in present.items():
+            self.require_usable(role, [source], names[party])
         if not self.on_demand(role, [*present.values()]):
             self._require_fit(example, sum(counts))
             # The example is never read. It gives the shapes if this rank has no samples.
@@ -220,7 +226,7 @@ class Stores:
         pooled = [
             part for source in sources if isinstance(source, data.ConcatSource) for part in source.parts
         ]
-        if not self._converts and any(isinstance(part, BatchSource) for part in pooled):
+        if not self.converts and any(isinstance(part, BatchSource) for part in pooled):
             return _Access.COLLATED
         if role == "test" and self._access["training"] >= _Access.COLLATED:
             return _Access.COLLATED
