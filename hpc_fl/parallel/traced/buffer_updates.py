@@ -103,8 +103,11 @@ def _plain_counters(capture: Capture, module: nn.Module) -> set[str]:
     integers = {name for name, buffer in module.named_buffers() if not buffer.is_floating_point()}
     counters = set[str]()
     for node, name in capture.tensors.items():
-        if isinstance(name, str) and name in integers and len(node.users) == 1:
-            (user,) = node.users
-            if user.target is torch.ops.aten.add_.Tensor and user.all_input_nodes == [node]:
-                counters.add(name)
+        if not isinstance(name, str) or name not in integers or not node.users:
+            continue
+        increment, *others = sorted(node.users)
+        adds_constant = increment.target is torch.ops.aten.add_.Tensor and increment.all_input_nodes == [node]
+        # For a buffer of the root module, torch.export also copies the sum into the buffer.
+        if adds_constant and all(other.args == (node, increment) for other in others):
+            counters.add(name)
     return counters

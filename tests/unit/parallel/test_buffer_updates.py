@@ -146,6 +146,19 @@ def test_a_buffer_that_ends_as_in_the_unsplit_model_gets_no_warning(update, micr
     torch.testing.assert_close(module[0].weight.grad, whole[0].weight.grad)
 
 
+def test_a_counter_of_the_outermost_module_gets_no_warning():
+    class Counted(nn.Sequential):
+        def forward(self, x):
+            outputs = super().forward(x)
+            self.calls += 1
+            return outputs
+
+    module = Counted(*batch_runs.mlp())
+    module.register_buffer("calls", torch.tensor(0))
+    assert not warnings_of(lambda: split(module, X).backward(X, Y, functional.cross_entropy))
+    assert module.calls == 1
+
+
 def test_a_counter_advances_in_each_microbatch_unless_batchnorm_is_deferred():
     module = around(Updating(counts_calls))
     (warning,) = warnings_of(lambda: split(module, X, microbatches=2, deferred_batchnorm=False))
