@@ -35,6 +35,7 @@ class UntracedPlan:
         ends: The index after the last layer of each stage.
         sizes: The sizes of the module's tensors by name.
         accumulates: Whether the gradients of an earlier batch exist throughout a pass.
+        trace_failure: Why the model could not be traced, if that was tried first.
     """
 
     options: PipelineOptions
@@ -42,6 +43,7 @@ class UntracedPlan:
     ends: tuple[int, ...]
     sizes: Mapping[str, TensorSize]
     accumulates: bool = False
+    trace_failure: str | None = None
 
     @cached_property
     def stages(self) -> list[tuple[WholeLayer, ...]]:
@@ -69,10 +71,8 @@ class UntracedPlan:
             peaks[0, device] = self.peak(layers, max(evaluating, default=0))
         return peaks
 
-    def require_fit(self, module: nn.Module, rank: int, world: Transport) -> None:
+    def require_fit(self, module: nn.Module, world: Transport) -> None:
         """Check the stages against the free memory. Every rank must call this.
-
-        A party has a single rank, so ``rank`` is 0.
 
         Raises:
             ModelError: On all ranks of ``world``, if the stages of any of them cannot fit.

@@ -179,7 +179,7 @@ class MemoryPlan:
             require_whole_fit(self._built.module, self.buffers.footprint(), self._device, solo())
             return
         for rank in range(self._config.parallel.party_ranks):
-            self.stages.require_fit(self._built.module, rank, solo())
+            self.split.require_fit(rank, solo())
 
     def buffer_table(self) -> Table:
         """Return the model-sized buffers by purpose. A split model divides them among its devices."""

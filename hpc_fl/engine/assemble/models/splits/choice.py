@@ -72,7 +72,8 @@ def plan_split(
             return PlannedTraced(task, agreed_traced_plan(task, plan, example, groups))
         with generators:  # The attempt leaves no mark on the run.
             state.restore()
-        return PlannedUntraced(task, untraced_plan(task, options, free, groups), trace_failure=failure)
+        fallback = untraced_plan(task, options, free, groups)
+        return PlannedUntraced(task, replace(fallback, trace_failure=failure))
 
 
 def _options(config: Config, workers: Workers) -> PipelineOptions:

@@ -63,6 +63,9 @@ class PlannedSplit(Protocol):
     def unsplit_seconds(self) -> float:
         """Return the time that a batch would take on one device, or raise TraceError without a trace."""
 
+    def require_fit(self, rank: int, world: Transport) -> None:
+        """Raise ModelError on all ranks if the stages of a ``rank`` in its party cannot fit."""
+
     def place(
         self, world: Transport, party: Transport | None, before: ResumeInfo
     ) -> tuple[FlatModel, Stages]:

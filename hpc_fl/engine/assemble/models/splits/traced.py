@@ -102,13 +102,16 @@ class PlannedTraced:
             costs = measure_layers(trace, layers, self.task.built.module, example, trace.device)
         return sum(cost.forward + cost.backward for cost in costs)
 
+    def require_fit(self, rank: int, world: Transport) -> None:
+        self.plan.require_fit(self.task.built.module, rank, world)
+
     def place(
         self, world: Transport, party: Transport | None, before: ResumeInfo
     ) -> tuple[FlatModel, TracedStages]:
         config = self.task.config
         built = self.task.built
         module = built.module
-        self.plan.require_fit(module, 0 if party is None else party.rank, world)
+        self.require_fit(0 if party is None else party.rank, world)
         stages = TracedStages(self, party)
         if not is_distributed(config, self.task.workers):
             return flatten_whole(config, materialized(built), world), stages

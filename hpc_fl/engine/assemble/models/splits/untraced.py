@@ -42,26 +42,24 @@ class PlannedUntraced:
         task: What is split.
         plan: The layers of each stage.
         setting: The user's setting that rules out a trace, if one is known.
-        trace_failure: Why the model could not be traced, if that was tried first.
     """
 
     task: SplitTask
     plan: UntracedPlan
     setting: str | None = None
-    trace_failure: str | None = None
 
     def describe(self) -> str:
         """Return the number of stages, and why they have no trace."""
         text = f"{self.plan.options.stages} stages without a trace, which take turns"
-        reason = self.setting if self.trace_failure is None else "the trace has failed"
+        reason = self.setting if self.plan.trace_failure is None else "the trace has failed"
         return text if reason is None else f"{text} ({reason})"
 
     def warnings(self) -> Iterator[str]:
-        if self.trace_failure is not None:
+        if self.plan.trace_failure is not None:
             yield (
                 "warning: the model is split without a trace, so its devices take turns, which saves memory "
-                f"and no time. A pipeline needs a trace, but {self.trace_failure}. parallel.trace: false "
-                "skips this attempt."
+                f"and no time. A pipeline needs a trace, but {self.plan.trace_failure}. "
+                "parallel.trace: false skips this attempt."
             )
         schedule = self.plan.options.schedule
         if schedule != PipelineOptions.schedule:
@@ -75,14 +73,17 @@ class PlannedUntraced:
         yield display.untraced_table(self.plan)
 
     def unsplit_seconds(self) -> float:
-        raise TraceError(self.trace_failure or "the configuration rules one out")
+        raise TraceError(self.plan.trace_failure or "the configuration rules one out")
+
+    def require_fit(self, rank: int, world: Transport) -> None:
+        self.plan.require_fit(self.task.built.module, world)
 
     def place(
         self, world: Transport, party: Transport | None, before: ResumeInfo
     ) -> tuple[FlatModel, UntracedStages]:
         config = self.task.config
         built = self.task.built
-        self.plan.require_fit(built.module, 0, world)
+        self.require_fit(0, world)
         stages = UntracedStages(self)
         if is_distributed(config, self.task.workers):
             stages.place(initial_values(built.module, world))
