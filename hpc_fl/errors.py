@@ -56,10 +56,6 @@ class MicrobatchError(ModelError, ConfigError):
     """A model's samples interact, so its batches cannot be divided. Change the model or the setting."""
 
 
-class SplitLimitError(ModelError):
-    """An operation of a split model got tensors of two devices. The message points to the split's limits."""
-
-
 class TraceError(ModelError):
     """A model cannot be traced for a split, or its trace would not compute what the model does.
 

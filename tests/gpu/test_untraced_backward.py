@@ -112,8 +112,15 @@ def test_a_layer_may_checkpoint_its_parts():
 
 
 @pytest.mark.slow
-def test_a_layer_may_checkpoint_a_compiled_function():
-    compiled = torch.compile(lambda x, weight: (x @ weight).sin().cos(), backend="aot_eager", fullgraph=True)
+@pytest.mark.parametrize("breaks", [False, True])
+def test_a_layer_may_checkpoint_a_compiled_function(breaks):
+    @torch.compile(backend="aot_eager", fullgraph=not breaks)
+    def compiled(x, weight):
+        for _ in range(2):
+            x = (x @ weight).sin().cos()
+            if breaks:  # In a loop, this leaves the whole function to Python.
+                torch._dynamo.graph_break()
+        return x
 
     class Layer(nn.Linear):
         def forward(self, x):
@@ -121,6 +128,13 @@ def test_a_layer_may_checkpoint_a_compiled_function():
 
     torch.compiler.reset()
     assert_unsplit_gradients(Net(chain, partial(Layer, WIDTH, WIDTH)))
+
+
+@pytest.mark.slow
+def test_a_compiled_function_between_the_layers_may_join_two_gpus():
+    join = torch.compile(lambda late, early: (late.sin() * early).cos(), backend="aot_eager")
+    torch.compiler.reset()
+    assert_unsplit_gradients(Net(lambda net, x: checkpoint(join, chain(net, x), x, use_reentrant=False)))
 
 
 class Product(torch.autograd.Function):
@@ -170,12 +184,14 @@ def test_custom_functions_and_hooks_may_join_two_gpus(body):
     assert_unsplit_gradients(Net(body))
 
 
-def test_a_parameters_hook_may_read_a_weight_of_another_gpu():
+def test_the_hooks_of_parameters_and_modules_may_read_a_weight_of_another_gpu():
     def forward(model):
         weight = model.blocks[3][0].weight
+        other = model.blocks[0][0].weight
         if not weight._backward_hooks:
             with torch._C.DisableTorchFunction():  # As when the model is built.
-                weight.register_hook(lambda gradient: gradient + model.blocks[0][0].weight)
+                weight.register_hook(lambda gradient: gradient + other)
+            model.blocks[3][1].register_full_backward_hook(lambda _, inputs, _outputs: (inputs[0] @ other,))
         return model(samples())
 
     assert_unsplit_gradients(Net(chain), forward)

@@ -23,6 +23,7 @@ from hpc_fl.core.multidevice.layers import (
     shards_of,
     vocabulary_parallel,
 )
+from hpc_fl.core.multidevice.limits import explained_device_errors
 
 _METADATA: Final = frozenset({
     "__len__", "__hash__", "_version", "data_ptr", "device", "dim", "dtype", "element_size", "grad_fn",
@@ -53,7 +54,7 @@ class DeviceDispatcher(TorchFunctionMode):
         home = next((tensor.device for tensor in tensors_in(given)), self._current)
         if home not in self._devices:
             arguments, keywords = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(self._current), given)
-        with self:
+        with explained_device_errors(), self:
             outputs = self._module(*arguments, **keywords)
         return pytree.tree_map_only(Tensor, lambda tensor: tensor.to(home), outputs)
 

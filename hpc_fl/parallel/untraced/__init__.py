@@ -6,8 +6,8 @@ The GPUs take turns, so this saves memory and no time.
 - ``plan`` chooses the cuts, and ``split`` places the tensors and installs the hooks.
 - ``turns`` has the hooks, which bring each layer its inputs. The code between the layers runs under the mode
   of ``operations``. ``generators`` gives all GPUs one stream of random numbers.
-- ``gradients`` serves hooks and custom functions in the backward pass, ``pinning`` keeps the layers in
-  their stages, and ``limits`` explains the errors about two devices that remain.
+- ``gradients`` serves hooks and custom functions in the backward pass, and ``pinning`` keeps the layers in
+  their stages.
 """
 
 from hpc_fl.parallel.untraced.plan import UntracedPlan, make_untraced_plan

@@ -8,23 +8,30 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge
+from torch.nn.modules._functions import BackwardHookFunction
+
+_HOOKED_NODES: Final = (torch._C._functions.AccumulateGrad, BackwardHookFunction._backward_cls)  # type: ignore[attr-defined]
+"""The nodes that run the hooks of parameters and modules. They save no tensor, so they recompute nothing."""
 
 
 def is_in_custom_forward() -> bool:
-    """Return whether the ``forward`` of an ``autograd.Function`` may be running."""
-    return not torch._C._is_fwd_grad_enabled()  # Inference mode also turns this off.
+    """Return whether the ``forward`` of an ``autograd.Function`` is running, which turns forward mode off."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
 
 
-def accumulating_device() -> torch.device | None:
-    """Return the device of the parameter whose gradient hooks are running, if any."""
-    parameter = getattr(torch._C._current_autograd_node(), "variable", None)
-    return parameter.device if isinstance(parameter, Tensor) else None
+def hooked_device() -> torch.device | None:
+    """Return the device of the gradient that the running parameter's or module's hook has got, if any."""
+    node: Any = torch._C._current_autograd_node()
+    if not isinstance(node, _HOOKED_NODES):
+        return None
+    device: torch.device = node._input_metadata[0].device
+    return device
 
 
 def call_tensor_hook(hook: Callable[[Any], Any], gradient: Tensor | None) -> Any:

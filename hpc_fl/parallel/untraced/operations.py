@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
@@ -16,11 +17,12 @@ from torch.utils import _pytree as pytree
 from torch.utils.module_tracker import ModuleTracker
 
 from hpc_fl.core.multidevice.forward import name_of, written_by
+from hpc_fl.models.compiled import outside_compiled_code
 from hpc_fl.parallel.untraced.generators import SharedStream
 from hpc_fl.parallel.untraced.gradients import (
-    accumulating_device,
     call_tensor_hook,
     custom_gradients_on_input_devices,
+    hooked_device,
     is_in_custom_forward,
 )
 from hpc_fl.parallel.untraced.moving import Copy, is_elsewhere
@@ -34,9 +36,9 @@ _BACKWARD_PASSES: Final[Mapping[Callable[..., Any], str]] = {
     torch.autograd.grad: "grad_outputs",
 }
 """The functions that run a backward pass, and the keyword under which a mode gets their first gradients."""
-_TRANSFERS: Final = frozenset(
-    {Tensor.to, Tensor.copy_, Tensor.type_as, torch._has_compatible_shallow_copy_type}
-)
+_TRANSFERS: Final = frozenset({"to", "copy_", "type_as", "_has_compatible_shallow_copy_type", "__set__"})
+_frame_compiler: Final = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: True)
+"""Returns None if Dynamo compiles no function that is called now. An older torch cannot tell."""
 
 
 class SpanningOperations(TorchFunctionMode):
@@ -70,6 +72,7 @@ class SpanningOperations(TorchFunctionMode):
         self._weights = weights
         self._backward_pass = backward_pass
         self._has_custom_functions = False
+        self._uncompiled_call: Callable[..., Any] | None = None
         self.is_in_model = False
         self.is_checkpointing = False
 
@@ -81,9 +84,26 @@ class SpanningOperations(TorchFunctionMode):
     def switch(self, *, on: bool) -> None:
         """Enter or leave the mode, where no ``with`` block can, as from one hook to another."""
         if on and not self.is_active:
+            if self._uncompiled_call is None and "torch._dynamo" in sys.modules:
+                self._hide_from_compiler()
             self.__enter__()  # type: ignore[no-untyped-call]
         elif not on and self.is_active:
             self.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+
+    def _hide_from_compiler(self) -> None:
+        """Let Dynamo trace the mode as a part of a graph, but not compile it by itself after a graph break.
+
+        Dynamo would reuse the code for one tensor method in the call of another, as that of sin for cos.
+        """
+        handler = SpanningOperations.__torch_function__
+        sys.modules["torch._dynamo.decorators"].skip(handler)
+        vars(handler).pop("_torchdynamo_disable", None)  # This mark would also break a graph.
+        self._uncompiled_call = outside_compiled_code(self._call)
+
+    def make_current(self, device: torch.device) -> None:
+        """Make ``device`` the current GPU, if it is one of the model's."""
+        if device.type == "cuda" and device in self._devices and device.index != torch.cuda.current_device():
+            torch.cuda.set_device(device)
 
     def __torch_function__(
         self,
@@ -92,7 +112,13 @@ class SpanningOperations(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        kwargs = kwargs or {}
+        if torch.compiler.is_dynamo_compiling():
+            return self._trace(func, args, kwargs or {})
+        if self._uncompiled_call is not None and _frame_compiler() is not None:
+            return self._uncompiled_call(func, args, kwargs or {})
+        return self._call(func, args, kwargs or {})
+
+    def _call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _BACKWARD_PASSES:
             return self._differentiate(func, args, kwargs)
         if func is Tensor.register_hook:
@@ -100,29 +126,16 @@ class SpanningOperations(TorchFunctionMode):
         if kwargs.get("found_inf") is not None:
             # GradScaler adds up the flags of the GPUs, and a fused optimiser skips its step only for a 1.
             kwargs["found_inf"].clamp_(max=1)
-        return self._compute(func, args, kwargs)
+        self._has_custom_functions |= is_in_custom_forward()
 
-    def _compute(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         operands = [tensor for tensor in _operands(args, kwargs) if tensor.device in self._devices]
         device = operands[0].device if operands else None
         spans = device is not None and any(is_elsewhere(t, device, self._devices) for t in operands[1:])
-        if torch.compiler.is_compiling():
-            # The mode must not break the graph: a layer is compiled without it, and recomputed under it.
-            if spans and not _takes_several_devices(func):
-                return self._trace_on_one_device(func, operands, args, kwargs)
-            return func(*args, **kwargs)
-
-        self._has_custom_functions |= is_in_custom_forward()
         if spans and name_of(func) == "__set__" and (self.is_in_model or id(args[0]) in self._weights):
             return func(args[0], args[1].to(device))
         if spans and not _takes_several_devices(func):
             return self._on_one_device(func, operands, args, kwargs)
         return self._run(func, _named_device(kwargs) or device, args, kwargs)
-
-    def make_current(self, device: torch.device) -> None:
-        """Make ``device`` the current GPU, if it is one of the model's."""
-        if device.type == "cuda" and device in self._devices and device.index != torch.cuda.current_device():
-            torch.cuda.set_device(device)
 
     def _differentiate(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run a backward pass under the mode, and in this thread, so that the GPUs take turns in it too."""
@@ -159,7 +172,9 @@ class SpanningOperations(TorchFunctionMode):
         kwargs: Mapping[str, Any],
     ) -> Any:
         written = written_by(func, operands, kwargs)
-        device = (accumulating_device() or _cheapest_device(operands)) if written is None else written.device
+        device = hooked_device() if written is None else written.device
+        if device is None or device not in self._devices:
+            device = _cheapest_device(operands)
         copies = {id(t): Copy.to(t, device) for t in operands if is_elsewhere(t, device, self._devices)}
         args, kwargs = pytree.tree_map_only(
             Tensor,
@@ -171,15 +186,17 @@ class SpanningOperations(TorchFunctionMode):
             copy.write_back()
         return outputs
 
-    def _trace_on_one_device(
-        self,
-        func: Callable[..., Any],
-        operands: Sequence[Tensor],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-    ) -> Any:
-        """Compute where the result is written, or else with the first operand, in code that Dynamo traces."""
-        device = _operands([kwargs.get("out"), *operands], {})[0].device
+    def _trace(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Let Dynamo record a call, on the device of its ``out`` or its first operand.
+
+        This must not break the graph, because a layer is compiled without the mode and recomputed under it.
+        """
+        operands = [t for t in _operands([kwargs.get("out"), args], kwargs) if t.device in self._devices]
+        if not any(is_elsewhere(tensor, operands[0].device, self._devices) for tensor in operands):
+            return func(*args, **kwargs)
+        if _takes_several_devices(func):
+            return func(*args, **kwargs)
+        device = operands[0].device
 
         def move(tensor: Tensor) -> Tensor:
             return tensor.to(device) if is_elsewhere(tensor, device, self._devices) else tensor
@@ -247,7 +264,7 @@ def _operands(args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
 def _takes_several_devices(func: Callable[..., Any]) -> bool:
     """Return whether ``func`` transfers a tensor, assigns an attribute, or treats each tensor by itself."""
     name = name_of(func)
-    return func in _TRANSFERS or name == "__set__" or name.startswith("_foreach_")
+    return name in _TRANSFERS or name.startswith("_foreach_")
 
 
 def _named_device(kwargs: Mapping[str, Any]) -> torch.device | None:

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.core.multidevice.forward import tensors_in
+from hpc_fl.core.multidevice.limits import explained_device_errors
 from hpc_fl.core.slots import Slot
 from hpc_fl.parallel.untraced.generators import SharedStream
-from hpc_fl.parallel.untraced.limits import explained_device_errors
 from hpc_fl.parallel.untraced.moving import ArgumentInspector, Copy, is_elsewhere, map_outputs, map_tuples
 from hpc_fl.parallel.untraced.operations import AUTOGRAD, SpanningOperations
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from hpc_fl.errors import HpcFlError, SplitLimitError
+from hpc_fl.errors import HpcFlError, ModelError
 
 _DEVICE: Final = re.compile(r"\b(?:cuda:\d+|cpu)\b")
 _MISMATCH: Final = re.compile(r"same (?:device|GPU)|different (?:device|GPU)s")
@@ -15,14 +15,15 @@ _MISMATCH: Final = re.compile(r"same (?:device|GPU)|different (?:device|GPU)s")
 
 @contextmanager
 def explained_device_errors() -> Iterator[None]:
-    """Raise :class:`SplitLimitError` for an error of the block that is about tensors of two GPUs."""
+    """Raise ModelError for an error of the block that is about tensors of two GPUs."""
     try:
         yield
     except Exception as error:
-        cause = str(error).strip().partition("\n")[0].rstrip(".!")
-        if isinstance(error, HpcFlError) or not _is_about_two_gpus(cause):
+        # TorchScript puts its traceback before the cause.
+        cause = next(filter(_is_about_two_gpus, str(error).splitlines()), "").strip(" .!")
+        if isinstance(error, HpcFlError) or not cause:
             raise
-        raise SplitLimitError(
+        raise ModelError(
             f"the model is split over several devices, and an operation got tensors of two of them: {cause}. "
             'See "Limits" in docs/cluster/parallel.md for the code that a split cannot run. Move the '
             "operands to one device with .to(), or keep their layers in one stage with parallel.cuts."
