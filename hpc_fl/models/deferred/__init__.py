@@ -3,6 +3,8 @@
 The model factory runs unchanged while its tensor operations are recorded. Operations really execute, so the
 random generators advance as usual and data-dependent initialisers work, but older results are evicted. A
 parameter keeps only the steps that produce it, which are replayed whenever its value is needed.
+
+``lending`` gives such weights memory while a layer uses them, and ``placing`` loads them for good.
 """
 
 from hpc_fl.models.deferred.build import build_deferred, deferred_tensors, host_bytes, host_memory_reason

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.models.deferred.graph import Geometry
+from hpc_fl.models.deferred.storage import DeferredStorage
 from hpc_fl.models.deferred.tensor import DeferredTensor, plain_class
 
 
@@ -39,13 +40,13 @@ def with_attached(layer: nn.Module, weight: Tensor) -> Iterator[None]:
 
 def _entries(layer: nn.Module, roots: list[Any]) -> Iterator[tuple[Any, Any, Tensor]]:
     """Yield each unregistered tensor in the attributes of ``roots``, after its container and its key."""
-    seen = {id(tensor) for tensor in (*layer.parameters(recurse=False), *layer.buffers(recurse=False))}
+    seen = {id(buffer) for buffer in layer.buffers(recurse=False)}
     pending: list[Any] = [vars(root) for root in roots]
     while pending:
         container = pending.pop()
         for key, value in container.items() if isinstance(container, dict) else enumerate(container):
-            # Other layers, functions and the storage of a deferred weight are no part of the weight.
-            if id(value) in seen or callable(value) or key == "deferred_storage":
+            # A reference to a layer or a parameter must stay one, and functions hold no part of a weight.
+            if id(value) in seen or callable(value) or isinstance(value, nn.Parameter | DeferredStorage):
                 continue
             if isinstance(value, Tensor):
                 yield container, key, value

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from hpc_fl.core.slots import Slot, named_tensors, replace_tensors
 from hpc_fl.models.deferred.attached import moves_itself, with_attached
@@ -14,23 +13,17 @@ from hpc_fl.models.deferred.graph import CPU
 from hpc_fl.models.deferred.tensor import materialize
 
 
+@torch.no_grad()
 def place_tensor(module: nn.Module, name: str, value: Tensor, device: torch.device) -> None:
     """Give the named parameter or buffer a ``value``, possibly deferred, on ``device``, in place."""
     tensor = Slot(module, name).tensor
     tensor.grad = None
     with with_attached(owner_of(module, name), tensor):
-        if is_traceable_wrapper_subclass(tensor) and isinstance(tensor, nn.Parameter):
-            move_as_torch_does(tensor, device)  # Its values are in inner tensors, which ``data`` omits.
-        elif moves_itself(tensor):
-            tensor.data = materialize(value)
-            move_as_torch_does(tensor, device)
+        if moves_itself(tensor):
+            tensor.data = materialize(value)  # A deferred weight gets its class back, and so its ``to``.
+            tensor.data = tensor.to(device)
         else:
             tensor.data = materialize(value).to(device)
-
-
-def move_as_torch_does(parameter: Tensor, device: torch.device) -> None:
-    """Move a parameter in place by its own ``to``, as ``Module.to`` would."""
-    nn.ParameterList([parameter]).to(device)
 
 
 def owner_of(module: nn.Module, name: str) -> nn.Module:
