@@ -170,7 +170,7 @@ def _targets_are_an_input(call: ModelCall, batch: Batch) -> bool:
     if targets is None:
         return False
     counted = targets != IGNORED
-    if len(targets[counted].unique()) < 2:
+    if len(torch.unique(targets[counted])) < 2:
         return False
     for given in pytree.tree_leaves(call.arguments(batch.inputs, None, torch.float32)):
         is_like_targets = isinstance(given, Tensor) and given.shape == targets.shape
