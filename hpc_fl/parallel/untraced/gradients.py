@@ -28,7 +28,8 @@ def is_in_custom_forward() -> bool:
 def hooked_device() -> torch.device | None:
     """Return the device of the gradient that the running parameter's or module's hook has got, if any."""
     node: Any = torch._C._current_autograd_node()
-    if not isinstance(node, _HOOKED_NODES):
+    is_hooked = isinstance(node, _HOOKED_NODES)
+    if not is_hooked:
         return None
     device: torch.device = node._input_metadata[0].device
     return device
