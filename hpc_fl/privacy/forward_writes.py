@@ -102,9 +102,14 @@ class ForwardWrites:
             before.restore()
 
         passes = _ComparedPasses(self._model, before)
+        if self._constraint_example is not None:
+            # This pass shows a write of what each sample first leaves in an attribute, as a running maximum.
+            with passes.compared():
+                self._run_public(before, self._constraint_example)
+        public_passes = passes.count
         result = compute(passes.compared)
         leaking = set(before.changed())
-        if passes.written is not None:
+        if passes.count > public_passes:
             # This pass comes last, so that it also shows a write of what an earlier pass has remembered.
             with passes.compared():
                 self._run_public(before, example())
@@ -130,14 +135,15 @@ class _ComparedPasses:
     """Compares what several passes write to the parameters, and resets those to ``start`` after each.
 
     Attributes:
-        written: The parameters after the first pass, or None before it.
+        count: The number of passes that have ended.
         differing: The names of the parameters that a later pass has left with other values.
     """
 
     def __init__(self, model: FlatModel, start: _TrainedValues) -> None:
         self._model = model
         self._start = start
-        self.written: _TrainedValues | None = None
+        self._written: _TrainedValues | None = None  # The parameters after the first pass.
+        self.count = 0
         self.differing: set[str] = set()
 
     @contextmanager
@@ -145,10 +151,11 @@ class _ComparedPasses:
         """Enclose one forward pass and its backward pass. One that fails is only undone."""
         try:
             yield
-            if self.written is None:
-                self.written = _TrainedValues(self._model)
+            self.count += 1
+            if self._written is None:
+                self._written = _TrainedValues(self._model)
             else:
-                self.differing.update(self.written.changed())
+                self.differing.update(self._written.changed())
         finally:
             self._start.restore()
 

@@ -149,6 +149,17 @@ def test_a_write_that_depends_on_the_samples_is_refused(tmp_path, write, leak, b
         train(tmp_path, lambda: WithLoss(write, LEAKS[leak]), batch_size=batch_size, steps=13)
 
 
+@pytest.mark.parametrize("batch_size", [1, 13])
+def test_an_assignment_that_follows_a_running_maximum_is_refused(tmp_path, batch_size):
+    def scaled_by_peak(net, weight, x, _labels):
+        net.peak = max(getattr(net, "peak", 1.0), x.abs().max().item())
+        return F.normalize(weight) / net.peak
+
+    # The batches are random, and all of 50 steps are empty with a probability of 1e-23.
+    with pytest.raises(ModelError, match=r"changes the parameter hidden\.weight outside the noise"):
+        train(tmp_path, lambda: Net(assign, scaled_by_peak), batch_size=batch_size, steps=50)
+
+
 def test_an_initialisation_from_the_first_batch_is_refused():
     scales = [X[0].std()]
     module = Net(copy_to_data, lambda _net, weight, *_: weight * scales.pop() if scales else weight)
