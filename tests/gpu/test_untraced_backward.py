@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional
 from torch.overrides import _get_current_function_mode_stack
 from torch.utils.checkpoint import checkpoint
-from untraced_models import FIRST, SECOND, WIDTH, Net, chain, samples, whole_and_split, with_dropout
+from untraced_models import FIRST, SECOND, WIDTH, Net, chain, samples, split_of, whole_and_split, with_dropout
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.every_case]
 
@@ -220,3 +220,19 @@ def test_an_error_in_the_backward_pass_leaves_the_generators_and_no_mode():
     _, (before, after) = whole_and_split(Net(chain), states_around_failure)
     assert torch.equal(before, after)
     assert not _get_current_function_mode_stack()
+
+
+def test_a_draw_that_the_split_cannot_see_differs_in_each_backward_pass():
+    module = Net(chain)
+    split = split_of(module)
+    drawn = []
+
+    def draw(gradient):
+        with torch._C.DisableTorchFunction():  # As in a scripted function, or a kernel.
+            drawn.append(torch.randn_like(gradient).cpu())
+
+    module.last.weight.register_hook(draw)
+    with split.running():
+        for _ in range(3):
+            module.eval()(samples()).sum().backward()
+    assert len({float(numbers.sum()) for numbers in drawn}) == 3

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from hpc_fl.core.slots import named_tensors
-from hpc_fl.parallel.traced.plan import PipelineOptions
+from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.untraced import UntracedSplit, make_untraced_plan
 
 WIDTH = 6

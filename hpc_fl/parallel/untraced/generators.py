@@ -6,7 +6,7 @@ follows the computation from GPU to GPU. A GPU gets its own stream back when the
 that other code draws on two GPUs must be independent.
 
 Between two computations, the stream is at its *home*, which is the first GPU. In a backward pass, the other
-generators are *parked* at a fixed seed. One with another seed has been restored by a recomputation, and is
+generators are *parked* at a new seed. One with another seed has been restored by a recomputation, and is
 the home until that recomputation ends and puts the parked state back.
 """
 
@@ -14,13 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from hashlib import blake2b
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-
-_PARKED_SEED: Final = 0x5A3C_96E1_7B04_D82F
-"""An arbitrary seed, which no program chooses."""
 
 
 class _Shown(NamedTuple):
@@ -43,7 +41,8 @@ class SharedStream:
         self._holder: torch.device | None = None
         self._own_states: dict[torch.device, Tensor] = {}
         self._shown: dict[torch.device, _Shown] = {}
-        self._is_parked = False
+        self._parked_seeds: dict[torch.device, int] = {}
+        self._backward_passes = 0
 
     def begin(self, home: torch.device | None = None) -> None:
         """Begin a computation. Outside :meth:`backward_pass`, ``home`` replaces the last one's home."""
@@ -92,29 +91,37 @@ class SharedStream:
         if source is None:
             yield
             return
-        interrupted = self._home, self._holder, self._own_states, self._is_parked
+        interrupted = self._home, self._holder, self._own_states, self._parked_seeds
         states = {gpu: _generator(gpu).get_state() for gpu in self._gpus}
         _generator(self._gpus[0]).set_state(states[source])
-        for gpu in self._gpus[1:]:
-            _generator(gpu).manual_seed(_PARKED_SEED)
+        # A scripted function or a kernel draws from a parked generator, and needs other numbers in each pass.
+        self._backward_passes += 1
+        self._parked_seeds = {gpu: _seed(states[gpu], gpu, self._backward_passes) for gpu in self._gpus[1:]}
+        for gpu, seed in self._parked_seeds.items():
+            _generator(gpu).manual_seed(seed)
         self._holder = None
         self._own_states = {}
-        self._is_parked = True
         try:
             yield
         finally:
             self.withdraw()
             states[source] = _generator(self._find_home() or source).get_state()
             _restore(states)
-            self._home, self._holder, self._own_states, self._is_parked = interrupted
+            self._home, self._holder, self._own_states, self._parked_seeds = interrupted
 
     def _find_home(self) -> torch.device | None:
-        if not self._is_parked:
+        if not self._parked_seeds:
             return self._home
-        for gpu in self._gpus[1:]:
-            if gpu not in self._shown and _generator(gpu).initial_seed() != _PARKED_SEED:
+        for gpu, seed in self._parked_seeds.items():
+            if gpu not in self._shown and _generator(gpu).initial_seed() != seed:
                 return gpu
         return self._gpus[0]
+
+
+def _seed(state: Tensor, gpu: torch.device, number: int) -> int:
+    """Derive a seed of 56 bits from a generator's state, its GPU and the number of a pass."""
+    digest = blake2b(state.numpy().tobytes() + f"{gpu} {number}".encode(), digest_size=7)
+    return int.from_bytes(digest.digest())
 
 
 def _restore(states: dict[torch.device, Tensor]) -> None:
