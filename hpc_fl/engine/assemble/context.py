@@ -423,7 +423,7 @@ def _with_training(
             *placed.built.warnings,
             *first_call_notices(placed.built),
             *changing_frozen_notices(flat.changing_frozen),
-            *output_notices(placed.built.trial, work.loss, parties),
+            *output_notices(config, placed.built.trial, work.loss, parties),
         ),
     )
 

@@ -47,6 +47,7 @@ from hpc_fl.errors import DataError, ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.hub_kernels import fetch_hub_kernels
 from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.parallel.traced.restoring import restored_attributes
 from hpc_fl.training.objectives.losses import IGNORED, LOSSES, batch_loss, scores_classes
 from hpc_fl.training.objectives.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column
 
@@ -111,7 +112,8 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
             elif call.label_key is None:
                 call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
             else:
-                call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
+                with restored_attributes(module):  # Its training passes must not advance a step counter.
+                    call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
     for layer, training in modes.items():
         layer.training = training
     return call

@@ -9,6 +9,9 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
+from hpc_fl.data.batch import Batch
+from hpc_fl.errors import ModelError
+from hpc_fl.training.objectives.probe import find_call
 
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(9, 4, generator=GENERATOR)
@@ -66,6 +69,25 @@ def test_errors_for_each_sample_get_a_warning_unless_they_are_named(said, form):
     assert text.count(LOSSES) == (form not in ("logits", "loss"))
 
 
+def test_a_classifiers_errors_are_refused_with_the_name_for_losses(said):
+    model = partial(TakesLabels, partial(nn.functional.cross_entropy, reduction="none"), outputs=3)
+    with pytest.raises(ModelError, match=r"return them as \{'loss'"):
+        said(model, list(zip(X, torch.arange(9) % 3, strict=True)))
+
+
+def test_the_probe_for_errors_leaves_a_step_counter_as_it_was():
+    class Counting(TakesLabels):
+        steps = 0
+
+        def forward(self, x, labels):
+            self.steps += self.training
+            return super().forward(x, labels)
+
+    module = Counting(squared_errors)
+    assert find_call(module, Batch(X, X[:, :1], len(X))).may_return_losses
+    assert module.steps == 1  # The trial for a loss in training mode, which earlier releases made too.
+
+
 def test_the_users_loss_may_take_errors(said):
     assert LOSSES not in said(partial(TakesLabels, squared_errors), LINE, loss=f"{__name__}:mean_of_outputs")
 
@@ -108,6 +130,11 @@ def test_an_unnamed_tensor_that_is_fitted_to_the_inputs_gets_a_warning(said, sam
 )
 def test_other_targets_and_plain_logits_get_no_warning(said, form, labels):
     assert "warning" not in said(partial(Tokens, form), texts(labels))
+
+
+def test_sequences_of_unequal_length_train_one_at_a_time(said):
+    samples = [(row[: 3 + number // 7], row.roll(1)[: 3 + number // 7]) for number, row in enumerate(TOKENS)]
+    assert COPIES not in said(Tokens, samples, batch_size=1)
 
 
 def test_an_autoencoder_of_floats_gets_no_warning(said):

@@ -101,10 +101,10 @@ def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
     return loss
 
 
-def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
+def output_notices(config: Config, trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
     """Yield a sentence if the scored outputs are no logits, or may be another tensor than the user means."""
     if not isinstance(loss, OwnLoss | CustomLoss):  # The user's own loss knows what it gets.
-        yield from _misread_output_notices(trial, loss, parties.store)
+        yield from _misread_output_notices(config, trial, loss, parties.store)
     if trial.outputs.is_complex() and not isinstance(loss, OwnLoss):
         yield (
             "warning: the model's outputs are complex, and the loss gets only their real parts. Return "
@@ -141,7 +141,9 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
         yield f"the scored tensor has {width} outputs. {_FIRST_IS_SCORED}"
 
 
-def _misread_output_notices(trial: TrialResult, loss: Loss, store: PartyStore) -> Iterator[str]:
+def _misread_output_notices(
+    config: Config, trial: TrialResult, loss: Loss, store: PartyStore
+) -> Iterator[str]:
     """Yield a warning if the tensor that a built-in loss scores may be losses or hidden states."""
     call = trial.call
     if call.may_return_losses:
@@ -154,7 +156,8 @@ def _misread_output_notices(trial: TrialResult, loss: Loss, store: PartyStore) -
         return
     if trial.targets is None or trial.targets.dim() != 2:
         return
-    batch = store.example(_CHECKED_SAMPLES)
+    # The user's collate_fn may take no more samples than a training batch has.
+    batch = store.example(min(config.training.batch_size or _CHECKED_SAMPLES, _CHECKED_SAMPLES))
     if batch is not None and _targets_are_an_input(call, batch):
         yield (
             "warning: the targets equal the inputs, and the model returns neither 'logits' nor a loss. Its "
@@ -257,6 +260,12 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
+        if trial.call.may_return_losses:
+            raise ModelError(
+                f"the model needs {trial.call.label_key!r} and returns one value for each sample, but the "
+                f"data have {classes} classes. If these values are losses, return them as {{'loss': ...}}. "
+                f"Otherwise its last layer needs {classes} outputs"
+            )
         advice = ""
         if single:
             advice = (
