@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -16,6 +16,7 @@ import hypothesis
 import pytest
 from support import costs, fork_server, grids
 from support.device_selection import hide_gpus, only_device_tests
+from support.real_libraries import install_apart
 from support.released_runs import ReleasedRuns
 from support.silence import only_expected_warnings
 
@@ -159,6 +160,12 @@ def need() -> Callable[[object, str], None]:
         pytest.skip(f"needs {what}")
 
     return check
+
+
+@pytest.fixture(scope="session")
+def real_libraries(need):
+    """`real_libraries("trl")` returns the variables with which a program finds trl: see real_libraries.py."""
+    return partial(install_apart, need)
 
 
 @pytest.fixture(scope="session")
