@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import UserDict
 from collections.abc import Callable, Mapping, MutableMapping
 from copy import copy
 from dataclasses import fields, is_dataclass
@@ -183,7 +184,9 @@ def form_of(value: Any, *, with_sizes: bool = False, nested: bool = False) -> Fo
     }
     if type(value) in (dict, tuple, list):
         name = ""
-    signature = name, {place: form.signature for place, form in forms.items()}
+    # A UserDict, such as BatchEncoding, is indexed and unpacked like the dictionary that replaces it.
+    kind = "" if isinstance(value, UserDict) else name
+    signature = kind, {place: form.signature for place, form in forms.items()}
     if isinstance(value, Mapping):
         entries = ", ".join(f"{place}: {form.text}" for place, form in forms.items())
         return Form(f"{name}{{{entries}}}", signature)

@@ -351,6 +351,7 @@ class Dataset:
         loading: How batches are read, if the samples are read on demand.
         group_names: The name of each group by its number, such as a site's, if the groups have names.
         as_in_format_8: Reads the data as runs of format 8 did, if those had other samples.
+        groups_name_parties: Whether a party that is one whole group takes that group's name.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -368,6 +369,7 @@ class Dataset:
     loading: LoaderOptions = DEFAULT_LOADING
     group_names: tuple[str, ...] = field(default=(), compare=False, repr=False)
     as_in_format_8: "Callable[[], Dataset] | None" = field(default=None, compare=False, repr=False)
+    groups_name_parties: bool = field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -24,12 +24,14 @@ class Examined(NamedTuple):
         forms: Both forms of the batch, if it has both.
         pair: How a DataLoader yields the batch, if that is a pair of tensors.
         refusal: Why the batch cannot be converted, or None.
+        hides_groups: Whether ``collate_fn`` took the samples only without the column of their groups.
     """
 
     batch: Batch
     forms: Forms | None = None
     pair: GivenPair | None = None
     refusal: str | None = None
+    hides_groups: bool = False
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,8 @@ class Collator:
         float64: See :func:`as_batch`.
         float64_targets: See :func:`as_batch`.
         converts: Whether batches are divided into inputs and targets.
+        group_key: The column that holds the samples' groups, if any.
+        hides_groups: Whether ``collate_fn`` gets the samples without that column.
     """
 
     collate_fn: Callable[[list[Any]], Any] | None
@@ -49,6 +53,8 @@ class Collator:
     float64: bool = False
     float64_targets: bool = False
     converts: bool = True
+    group_key: str | None = None
+    hides_groups: bool = False
 
     def __call__(self, samples: Any, size: int, description: str) -> Batch:
         """Collate ``size`` samples, which an error message calls ``description``."""
@@ -61,6 +67,31 @@ class Collator:
         return self._collated(samples, description, lambda sample: sample)
 
     def examine(self, samples: Any, size: int, description: str) -> Examined:
+        """Collate a first batch. If ``collate_fn`` fails, try it again without the column of the groups."""
+        first = _first_sample(samples)
+        if self.collate_fn is None or not (isinstance(first, Mapping) and self.group_key in first):
+            return self._examine(samples, size, description)
+
+        # These copies are made first, because a call that fails may have changed its samples.
+        without_groups = _without_column(samples, self.group_key)
+        try:
+            return self._examine(samples, size, description)
+        except DataError as error:
+            first_failure = describe(error.__cause__ or error)
+        try:
+            examined = self._examine(without_groups, size, description)
+        except DataError as error:
+            raise DataError(
+                f"{error}. This was without {self.group_key!r}, the column of groups, which can stay in the "
+                f"data set. With that column, collate_fn had failed too: {first_failure}"
+            ) from error.__cause__
+        return examined._replace(hides_groups=True)
+
+    def adapted_to(self, examined: Examined) -> "Collator":
+        """Return the collator for all later batches, given what :meth:`examine` has found."""
+        return replace(self, converts=examined.refusal is None, hides_groups=examined.hides_groups)
+
+    def _examine(self, samples: Any, size: int, description: str) -> Examined:
         """Collate samples in both forms, with only one call of ``collate_fn``, which may keep state."""
         collated = self._collated(samples, description, _with_tensors)
         try:
@@ -82,6 +113,8 @@ class Collator:
 
     def _collated(self, samples: Any, description: str, prepare: Callable[[Any], Any]) -> Any:
         """Apply ``collate_fn`` to the samples, or else torch's default to the prepared samples."""
+        if self.hides_groups:
+            samples = _without_column(samples, self.group_key)
         try:
             if self.collate_fn is not None:
                 return self.collate_fn(samples)
@@ -108,9 +141,24 @@ def _pair(collated: Any) -> GivenPair | None:
     return GivenPair(type(collated), (x.dtype, y.dtype)) if are_tensors else None
 
 
+def _first_sample(samples: Any) -> Any:
+    return samples[0] if isinstance(samples, list) and samples else None
+
+
+def _without_column(samples: list[Any], column: str | None) -> list[Any]:
+    """Return the samples without one column. The data set's own dictionaries stay as they are."""
+    stripped = []
+    for sample in samples:
+        if isinstance(sample, Mapping):
+            stripped.append({name: value for name, value in sample.items() if name != column})
+        else:
+            stripped.append(sample)
+    return stripped
+
+
 def _columns(samples: Any) -> str:
     """Return a clause that names the samples' columns, if they have any, beginning with those of text."""
-    first = samples[0] if isinstance(samples, list) and samples else None
+    first = _first_sample(samples)
     if not isinstance(first, Mapping):
         return ""
     names = sorted(first, key=lambda name: not isinstance(first[name], str | None))

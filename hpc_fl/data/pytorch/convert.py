@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from hpc_fl.data.batch import TARGET_KEYS
 from hpc_fl.data.loading.loader_options import LoaderOptions
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.data.loading.seeded import has_drawn, seeded
@@ -98,6 +99,7 @@ class Conversion:
             provenance=provenance,
             loading=self.loading,
             group_names=names,
+            groups_name_parties=bool(names),
         )
 
     def _groups(self, train: Any, test: Any) -> tuple[tuple[str, ...], Sequence[Int64Array | None]]:
@@ -111,8 +113,7 @@ class Conversion:
         by_name = isinstance(self.groups, str) and test is not None
         test_groups = columns.find_column(test, self.groups) if by_name else None
         parts = [train_groups] if test_groups is None else [train_groups, test_groups]
-        names = {name for part in parts if part.dtype.kind in "UO" for name in part.tolist()}
-        group_names = tuple(map(str, sorted(names)))
+        group_names = tuple(map(str, np.unique(np.concatenate(parts)).tolist()))
         numbers = columns.numbered(*parts)
         test_numbers = None if test_groups is None else numbers[1]
         return group_names, [numbers[0], test_numbers]
@@ -214,7 +215,7 @@ class Conversion:
         weight: int | None = None,
     ) -> Source | None:
         """Return the source of one data set, or None if it has no samples."""
-        collate = Collator(self.collate_fn, self.labels if isinstance(self.labels, str) else None)
+        collate = self._collator()
         if is_stream(dataset):
             if self.loading.on_demand is False:
                 raise DataError(f"{name}: on_demand=False cannot keep an iterable data set in memory")
@@ -242,6 +243,12 @@ class Conversion:
         probe({name: source}, for_workers=False)
         with about(name):
             return _in_memory(source, collated=self.collate_fn is not None)
+
+    def _collator(self) -> Collator:
+        target_key = self.labels if isinstance(self.labels, str) else None
+        # A column that may also hold the targets must reach the batch.
+        is_only_groups = isinstance(self.groups, str) and self.groups not in (*TARGET_KEYS, target_key)
+        return Collator(self.collate_fn, target_key, group_key=self.groups if is_only_groups else None)
 
     def _classes(
         self, train: Mapping[str, Source], test: Mapping[str, Source | None]

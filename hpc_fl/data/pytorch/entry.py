@@ -63,6 +63,8 @@ def from_torch(
         labels: The labels by which partitions divide ``train``: the name of a column or attribute, one value
             per sample, or ``{party: values}``. By default they come from ``targets`` or a label column.
         groups: The owner of each sample for the ``natural`` partition, as a name or one value per sample.
+            A party that is one whole group has the group's name. If ``collate_fn`` fails on the named
+            column, it gets the samples without that column.
         classes: The number of classes. By default it comes from the data set's class names or its labels.
         sizes: For iterable data sets, the number of samples by which each party is weighted. By default this
             is the data set's length, and parties without a length have equal weights.

@@ -58,7 +58,7 @@ class _Probed(BatchSource):
         """Note the forms of a batch. Only the run knows whether it needs the converted one."""
         self.forms = examined.forms
         self.refusal = examined.refusal
-        self._collate = replace(self._collate, converts=examined.refusal is None)
+        self._collate = self._collate.adapted_to(examined)
 
     def _learn(self, example: Batch, names: list[str] | None) -> None:
         """Set the attributes that describe a batch from ``example``. ``names`` are the class names."""
@@ -168,6 +168,7 @@ class MapSource(_Probed):
         """Read a few samples. Raise DataError if none of the first, middle and last ones can be collated."""
         with seeded(0):
             readable, examined = self._first_readable()
+        self._collate = replace(self._collate, hides_groups=examined.hides_groups)
         example = examined.batch
         # The labels count as the targets if they agree in the samples that are read here.
         labels_are_targets = (

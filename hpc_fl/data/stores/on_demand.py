@@ -161,7 +161,7 @@ class OnDemandStore(PartyStore):
         return batch
 
     def _name(self, party: int) -> str:
-        return self._owner or f"party {self.names[party] if self.names else party}"
+        return self._owner or f"party {self.name_of(party)}"
 
 
 def store_of(source: Source, rows: Int64Array, device: torch.device) -> PartyStore:

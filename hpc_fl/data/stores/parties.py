@@ -294,6 +294,10 @@ class PartyStore:
             ) from None
         return Extents(self.starts[indices], self.counts[indices])
 
+    def name_of(self, party_id: int) -> str:
+        """Return the party's name, or its id as text if the parties have no names."""
+        return self.names[party_id] if self.names else str(party_id)
+
     def samples(self, party_id: int) -> int:
         """Number of samples of the party."""
         start, stop = self.bounds(party_id)

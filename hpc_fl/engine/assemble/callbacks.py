@@ -77,7 +77,10 @@ def make_loop_callbacks(
         ConfigError: If a callback cannot serve this task or these ranks.
     """
     may_join = config.cohort.within is not None or allows_absent_sites(config)
-    yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
+    dataset = parties.dataset
+    yield PartyNames(
+        list(parties.store.names), dataset.classes, parties.sizes, may_join, dataset.groups_name_parties
+    )
     stopping = EarlyStopping(
         config.stop or Stop(), has_accuracy, monitor, own_models=own_models, default=default_score
     )

@@ -46,7 +46,10 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
         return np.array(weights, np.float64)
 
     by_name = {str(key): weight for key, weight in weights.items()}
-    names = names or tuple(map(str, range(count)))
+    ids = tuple(map(str, range(count)))
+    is_by_id = by_name.keys() == set(ids) and by_name.keys() != set(names)
+    if not names or (is_by_id and context.parties.dataset.groups_name_parties):
+        names = ids
     # Under data.local a site may be absent, so an unknown name is no error.
     unknown = [] if context.config.data.local else sorted(by_name.keys() - set(names))
     wrong = unknown or [name for name in names if name not in by_name]

@@ -22,12 +22,15 @@ class PartyNames(Callback):
         classes: The number of classes in the data.
         sizes: The current number of samples of each party.
         may_join: Whether further parties may follow those of the checkpoint.
+        are_groups: Whether the parties are the groups of one data set. Earlier releases stored no names for
+            those, and the data's fingerprint shows whether the groups have changed.
     """
 
     names: Sequence[str]
     classes: int | None
     sizes: NDArray[np.int64]
     may_join: bool
+    are_groups: bool = False
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
         if not self.names:
@@ -36,6 +39,8 @@ class PartyNames(Callback):
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         stored = meta.get("names", [])
+        if self.are_groups and not stored:
+            return
         names_to_match = self.names[: len(stored)] if self.may_join else self.names
         if stored != list(names_to_match):
             raise CheckpointError(

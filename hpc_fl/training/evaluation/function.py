@@ -38,11 +38,13 @@ class EvaluationContext:
         party: The party whose test samples or own model the call gets. None for the shared model on the
             shared test set.
         device: The device of the model and the batches.
+        name: That party's name, as in :class:`LocalContext`. None if ``party`` is None.
     """
 
     round: int
     party: int | None
     device: torch.device
+    name: str | None = None
 
 
 class EvaluationBatches:
@@ -95,13 +97,19 @@ class IsolatedFunction:
 
     @evaluating()
     def __call__(
-        self, batches: EvaluationBatches, party: int | None, *, is_first_call: bool = False
+        self,
+        batches: EvaluationBatches,
+        party: int | None,
+        name: str | None = None,
+        *,
+        is_first_call: bool = False,
     ) -> dict[str, float]:
         """Return the scores of the loaded model.
 
         Args:
             batches: The test set.
             party: See :class:`EvaluationContext`.
+            name: See :class:`EvaluationContext`.
             is_first_call: Whether nothing has called the model yet.
 
         Raises:
@@ -109,7 +117,7 @@ class IsolatedFunction:
                 first call sets the model's weights or draws tensors that the model keeps.
         """
         module = self._model.module
-        context = EvaluationContext(self.rounds_done, party, self._model.input_device)
+        context = EvaluationContext(self.rounds_done, party, self._model.input_device, name)
         call = partial(self._call, batches, context)
         if not is_first_call:
             with _undone(self._model):

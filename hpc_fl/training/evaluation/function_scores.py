@@ -158,8 +158,9 @@ class FunctionScorer:
         if self.as_loader:
             store = store.as_loader()
         batches = EvaluationBatches(store, owner, self.batch_size, self.device)
+        name = None if party is None else self.store.name_of(party)
         try:
-            scores = self.function(batches, party, is_first_call=self.has_made_no_call)
+            scores = self.function(batches, party, name, is_first_call=self.has_made_no_call)
         except ModelError as error:
             self._failure = str(error)
             return

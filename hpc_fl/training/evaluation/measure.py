@@ -152,7 +152,11 @@ class Measure:
         if not loss.classifies and observe is None:
             return
         if batch.targets is None or read_output(returned).logits is None:
-            raise ModelError("metrics need logits and targets, but the model or its batches have none")
+            raise ModelError(
+                "metrics need logits and targets, but the model or its batches have none. Remove the "
+                "metrics, and compute the scores in a function of (model, batches, context) that you pass as "
+                "evaluate=."
+            )
         outputs, targets = call.align(logits_of(returned), batch.targets)
         if loss.classifies and targets.numel():
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)

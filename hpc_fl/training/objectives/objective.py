@@ -133,4 +133,4 @@ def naming_failures(samples: str) -> Iterator[None]:
 
 def party_name(store: PartyStore, party: int) -> str:
     """Return "party" and the party's name or number, for a message."""
-    return f"party {store.names[party] if store.names else party}"
+    return f"party {store.name_of(party)}"

@@ -187,7 +187,7 @@ def _load_parties(
     if config.data.local:
         return data_hooks().site_parties(config, opened, transport, stores, before)
     if isinstance(opened, data.LocalData) and opened.named is not None:
-        return _named_parties(config, opened.named, transport, stores, placement, before)
+        return _named_parties(config, opened.named, transport, stores, placement, before, unset)
 
     # Otherwise every rank has the same data set. Preprocess it if it is a table, and compare the copies.
     recipe = None
@@ -214,7 +214,7 @@ def _load_parties(
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
     if tested is not None:
         judged = stores.of_partition("test", *tested, hosted, seldom=seldom)
-    if counts_parties(config):
+    if counts_parties(config) or dataset.groups_name_parties:
         store.names = judged.names = natural_names(config, dataset)
 
     parties = Parties(
@@ -256,6 +256,7 @@ def _named_parties(
     stores: Stores,
     placement: tuple[Sequence[int], ...] | None,
     before: ResumeInfo,
+    unset: Sequence[str],
 ) -> Parties:
     """Place parties that every rank knows by name, and open those of this rank."""
     if config.partition.name in ("features", "vertical"):
@@ -297,8 +298,11 @@ def _named_parties(
     )
     sources = [opened.parties[name].train for name in named.names] if opens_all else []
     parties = with_all_named(config, parties, sources, transport, stores, may_differ=differ)
-    note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
-    return replace(parties, facts=facts | dict(parties.facts or {}), notes=(note, *doubts, *parties.notes))
+    notes = [*doubts, *parties.notes]
+    if "parties" not in unset or "partition" not in unset:
+        given = f"the {len(named.names)} parties are those given to from_torch"
+        notes.insert(0, f"{given}: parties and partition do not apply")
+    return replace(parties, facts=facts | dict(parties.facts or {}), notes=tuple(notes))
 
 
 def _with_party_tests(

@@ -117,7 +117,9 @@ def _sample(context: RunContext, passes_per_trained: float, test_samples: int) -
         least = _LEAST_AT_SITES if config.data.local else _LEAST_SAMPLES
         size = max(least, for_each_set // config.parties)
         scored = max(_LEAST_PARTIES, for_each_set // least)
-        if scored < config.parties and not (parties.store.names or is_test_set):
+        # Named parties are all scored, unless they are the groups of one data set, which may be very many.
+        lists_all = bool(parties.store.names) and not parties.dataset.groups_name_parties
+        if scored < config.parties and not (lists_all or is_test_set):
             chosen = frozenset(
                 np.random.default_rng(0).choice(config.parties, scored, replace=False).tolist()
             )
