@@ -5,8 +5,8 @@ Their mere presence changes what transformers and PEFT do, so only a child proce
 
     jobs.run([sys.executable, "program.py"], tmp_path, **real_libraries("trl", "bitsandbytes"))
 
-Mark such a test `slow`, because the first one installs the library. A program that imports timm or torchvision
-starts with `IMPORT_TORCHVISION`.
+Mark such a test `slow`, because the first one installs the library. A program that imports timm or
+torchvision starts with `IMPORT_TORCHVISION`.
 """
 
 import os
@@ -23,14 +23,13 @@ if torch.version.cuda is None:
         operators.define(f"{name}(Tensor dets, Tensor scores, float iou_threshold) -> Tensor")
 import torchvision
 """
-"""Beside a CPU build of torch, PyPI's torchvision cannot load its operators. Its import needs two of them."""
+"""Beside a CPU build of torch, PyPI's torchvision cannot load its operators, and its import needs two."""
 
 
 @cache
 def _install(library):
-    from support import (
-        jobs,
-    )  # conftest.py imports this file before it has pytest rewrite the asserts of jobs.
+    # conftest.py imports this file before it has pytest rewrite the asserts of jobs.py.
+    from support import jobs
 
     return jobs.run(["bash", "scripts/install_apart.sh", library])
 
