@@ -187,9 +187,14 @@ def running_statistics(module: nn.Module) -> set[str]:
 
 
 def input_dtype(module: nn.Module) -> torch.dtype:
-    """Return the dtype for floating-point inputs, which is that of the module's first real parameter."""
+    """Return the dtype for floating-point inputs, which is that of the module's first real parameter.
+
+    Parameters that hold integers, as quantised weights do, do not count.
+    """
     dtype = torch.float32
     for parameter in module.parameters():
+        if not (parameter.is_floating_point() or parameter.is_complex()):
+            continue
         dtype = parameter.dtype
         if not dtype.is_complex:  # .double() leaves complex parameters as they are.
             break

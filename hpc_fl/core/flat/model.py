@@ -220,7 +220,7 @@ class FlatModel:
         return tensor if isinstance(tensor, MultiDeviceTensor) else tensor.to(self.device)
 
     def __call__(self, x: Tensor) -> Tensor:
-        """Cast floating-point ``x`` to the first parameter's dtype, and return the logits as float32."""
+        """Cast floating-point ``x`` to the module's input dtype, and return the logits as float32."""
         if x.dtype is not self._input_dtype and x.dtype.is_floating_point:
             x = x.to(self._input_dtype)
         return logits_of(self._invoke((x,))).float()
