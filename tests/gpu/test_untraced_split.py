@@ -478,6 +478,28 @@ def test_a_function_may_checkpoint_the_model_or_a_layer(reentrant, tmp_path):
     torch.testing.assert_close(weights(split), weights(whole))
 
 
+def test_a_function_may_cast_the_model(tmp_path):
+    received = []
+
+    def model():
+        net = Net(chain)
+        net.blocks[3].requires_grad_(False)
+        return net
+
+    def local(model, batches, context):
+        received.append([(param.dtype, param.device) for param in model.parameters()])
+        optimizer = context.optimizer(model.to(context.device, torch.bfloat16).parameters())
+        for x, y in batches:
+            optimizer.zero_grad()
+            functional.cross_entropy(model(x.bfloat16()), y).backward()
+            optimizer.step()
+
+    split = with_functions(tmp_path / "split", model, UNTRACED, local=local)
+    assert received == received[:1] * 4
+    whole = with_functions(tmp_path / "whole", model, local=local)
+    torch.testing.assert_close(weights(split), weights(whole))
+
+
 def test_a_partys_state_returns_to_the_gpus_that_held_it(tmp_path):
     places = []
 

@@ -1,0 +1,128 @@
+"""Models whose weights are cast by the user's function, have 16 bits, or are quantised."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.errors import ModelError
+
+X = torch.rand(47, 6, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0.5).long()
+ARRAYS = hpc_fl.from_arrays("mine", X.numpy(), Y.numpy(), X.numpy(), Y.numpy())
+BASE = "rounds=2 parties=2 partition=shuffle training.batch_size=8 device=cpu"
+QUIET = "telemetry={progress: false, tensorboard: false, report: false}"
+
+
+def train(folder, model, local, *settings, ranks=1, **more):
+    config = hpc_fl.load_config(None, [*BASE.split(), QUIET, *settings])
+    more |= {"model": model, "dataset": ARRAYS, "local": local, "run_dir": folder}
+    return run_ranks(ranks, lambda transport: hpc_fl.train(config, transport=transport, **more), 120)[0]
+
+
+class Net(nn.Module):
+    """A frozen layer, a constant buffer, running statistics and a trained layer."""
+
+    def __init__(self, dtype=torch.float32):
+        super().__init__()
+        self.base = nn.Linear(6, 5).requires_grad_(False)
+        self.register_buffer("scale", torch.linspace(0.7, 1.3, 5))
+        self.norm = nn.BatchNorm1d(5, affine=False)
+        self.head = nn.Linear(5, 2)
+        generator = torch.Generator().manual_seed(1)
+        for parameter in self.parameters():
+            nn.init.normal_(parameter, std=0.5, generator=generator)
+        self.to(dtype)
+
+    def forward(self, x):
+        hidden = self.norm(self.base(x.to(self.scale.dtype)) * self.scale)
+        return self.head(hidden.to(self.head.weight.dtype)).float()
+
+
+def fit(model, party=0, lr=0.1):
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+    for _ in range(3):
+        optimizer.zero_grad()
+        cross_entropy(model(X[party::2]), Y[party::2]).backward()
+        optimizer.step()
+
+
+def cast_trainable(model):
+    for parameter in model.head.parameters():
+        parameter.data = parameter.data.bfloat16()
+
+
+CASTS = [cast_trainable, nn.Module.half, nn.Module.bfloat16, nn.Module.double, lambda net: net.half().float()]
+
+
+@pytest.mark.parametrize("cast", CASTS)
+def test_a_function_that_casts_the_model_equals_a_plain_fedavg_loop(tmp_path, cast):
+    received = []
+
+    def local(model, _batches, context):
+        received.append(copy.deepcopy(model.state_dict()))
+        cast(model)
+        fit(model, context.party)
+
+    result = train(tmp_path, Net, local)
+
+    expected = Net()
+    for _ in range(2):
+        parties = [copy.deepcopy(expected), copy.deepcopy(expected)]
+        for party, model in enumerate(parties):
+            cast(model)
+            fit(model, party)
+        for name in ("head.weight", "head.bias", "norm.running_mean", "norm.running_var"):
+            first, second = (model.state_dict()[name].float() for model in parties)
+            expected.state_dict()[name].copy_((24 * first + 23 * second) / 47)
+    expected.norm.num_batches_tracked.fill_(6)
+    torch.testing.assert_close(result.model.state_dict(), expected.state_dict())
+    torch.testing.assert_close(received[1], received[0], rtol=0, atol=0)
+
+
+def test_steps_in_float32_on_a_bfloat16_model_are_not_rounded_away(tmp_path):
+    def local(model, *_):
+        with torch.no_grad():
+            model.float().head.weight.mul_(1.001)  # Half a step of bfloat16 is at least 0.002.
+
+    result = train(tmp_path, lambda: Net(torch.bfloat16), local, "rounds=9")
+    assert result.model.head.weight.dtype == torch.bfloat16
+    assert (result.model.head.weight.abs() > Net(torch.bfloat16).head.weight.abs()).all()
+
+
+def test_a_change_to_a_cast_frozen_weight_is_an_error(tmp_path):
+    with pytest.raises(ModelError, match=r"has changed base\.weight,"):
+        train(tmp_path, Net, lambda model, *_: model.half().base.weight.add_(1).sum())
+
+
+def test_an_added_reference_is_an_error_that_names_ref_model(tmp_path):
+    def local(model, *_):
+        model.reference = copy.deepcopy(model.head).requires_grad_(False)
+
+    with pytest.raises(ModelError, match=r"has added reference\.bias.*ref_model="):
+        train(tmp_path, Net, local)
+
+
+class Quantised(nn.Module):
+    def __init__(self, dtype, holder):
+        super().__init__()
+        weight = torch.randint(0, 9, (4, 6), generator=torch.Generator().manual_seed(1)).to(dtype)
+        self.weight = holder(weight)
+
+    def forward(self, x):
+        return x.float() @ self.weight.float().T / 9
+
+
+@pytest.mark.parametrize("dtype", [torch.int8, torch.uint8, torch.bool])
+def test_inputs_stay_floats_if_the_first_parameter_is_quantised(tmp_path, dtype):
+    def loss(name, holder):
+        def model():
+            return nn.Sequential(Quantised(dtype, holder), nn.Linear(4, 2))
+
+        return train(tmp_path / name, model, None, "training.executor=loop").loss
+
+    assert loss("parameter", lambda weight: nn.Parameter(weight, False)) == loss("buffer", nn.Buffer)
