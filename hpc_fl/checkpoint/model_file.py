@@ -1,5 +1,6 @@
 """Exporting the global model, or one party's model, from a checkpoint."""
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Final
 from torch import Tensor
 
 from hpc_fl.checkpoint import layout
+from hpc_fl.checkpoint.best_round import describe_better_round
 from hpc_fl.checkpoint.files import DamagedError, tensor_chunks
 from hpc_fl.checkpoint.frozen import FROZEN, frozen_file, open_frozen
 from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
@@ -17,6 +19,7 @@ from hpc_fl.checkpoint.torch_file import write_torch_file
 from hpc_fl.checkpoint.writing import write_without_hash
 from hpc_fl.core.output_paths import replaceable
 from hpc_fl.core.state import substate
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import CheckpointError, ConfigError
 
 FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
@@ -131,7 +134,8 @@ def _reading(folder: Path) -> Iterator[None]:
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
     """Return the folder of a run's checkpoint: that of `round`, the "best" one, or the newest for None.
 
-    Raises CheckpointError if there is no such checkpoint.
+    Prints a warning if an evaluated round was better than the "best" checkpoint. Raises CheckpointError if
+    there is no such checkpoint.
     """
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
@@ -142,6 +146,8 @@ def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
     if chosen not in present or chosen is None:
         of_round = "" if round is None else f" of round {round}"
         raise CheckpointError(f"no checkpoint{of_round} in {root}; it has {present or 'none'}")
+    if round == "best" and (better_round := describe_better_round(run_dir)):
+        print_and_log(__name__, logging.WARNING, f"warning: {better_round}")
     return root / layout.folder_name(chosen)
 
 

@@ -65,6 +65,7 @@ class Federation:
         round: The number of completed rounds.
         last: The number of rounds after which the run ends.
         module: The trained module, once :meth:`run` has returned.
+        monitor: The score that chooses the best checkpoint, or None for the task's default score.
         barrier: Why all ranks of a gossip run meet in every round, or None if they do not. In other modes,
             and on one rank, it is empty.
     """
@@ -93,7 +94,7 @@ class Federation:
 
         self.records = make_records(context)
         self.checkpointer = Checkpointer(context, rounds, checkpoints)
-        configured, monitor = _callbacks_and_monitor(context, rounds, checkpoints, self.records)
+        configured, self.monitor = _callbacks_and_monitor(context, rounds, checkpoints, self.records)
         self.callbacks = CallbackGroup([*configured, *rounds.callbacks.members, *callbacks])
         self.callbacks.register_state(rounds.registry)
         self.barrier: str | None = ""
@@ -102,7 +103,7 @@ class Federation:
         self._ranks_meet_every_round = self.barrier is not None
         self._clock = RoundClock(context.world, context.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
-            context, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
+            context, self.checkpointer, self.callbacks, self.records, recorder, self.monitor, self._clock
         )
         self._reporter = RoundReporter(
             context,

@@ -15,6 +15,7 @@ class RunStarted:
     """Event emitted before the first round. ``facts`` holds text such as ``{"data": "digits"}``.
 
     ``header`` is the short form of ``facts`` that the console shows, or None to show them all.
+    ``monitor`` is the key and the sign of the score that ``evaluate.monitor`` names, if any.
     An elastic run emits the event again, with ``recovered`` set, after each change of its group.
     """
 
@@ -28,6 +29,7 @@ class RunStarted:
     facts: Mapping[str, str]
     recovered: bool = False
     header: Mapping[str, str] | None = field(default=None, metadata={"stored": False})
+    monitor: tuple[str, int] | None = field(default=None, metadata={"stored": False})
 
 
 @dataclass(frozen=True, slots=True)

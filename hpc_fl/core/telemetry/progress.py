@@ -18,7 +18,7 @@ from hpc_fl.core.telemetry.messages import (
     describe_recovery,
     start_rows,
 )
-from hpc_fl.core.telemetry.totals import Totals, outcome_table
+from hpc_fl.core.telemetry.totals import Monitored, Totals, outcome_table
 from hpc_fl.core.telemetry.units import format_bytes, format_clock, format_seconds, terminal
 from hpc_fl.errors import escape_controls
 
@@ -199,6 +199,8 @@ class ProgressSink:
             case events.RunStarted():
                 self._started = event
                 self._passed = 0
+                if event.monitor is not None:
+                    self._totals.monitored = Monitored(*event.monitor)
                 self._view.line(describe_recovery(event) if event.recovered else _start_table(event))
             case events.RunFinished():
                 if self._latest is not None and self._latest.round != self._shown:
@@ -221,7 +223,7 @@ class ProgressSink:
         started = self._started
         if started is None or not started.recovered or started.run_dir is None:
             return outcome_table(finished, started, self._totals)
-        totals = Totals()
+        totals = Totals(monitored=self._totals.monitored)
         seconds = finished.seconds
         for record in JsonlFile(started.run_dir / "metrics.jsonl"):
             totals.add(record)
@@ -269,6 +271,7 @@ class ProgressSink:
             traffic = f"sent {format_bytes(sent)}"
 
         return [
+            self._format_monitored(),
             self._format_score("accuracy", "accuracy"),
             self._format_score("own models", "model_accuracy"),
             self._format_score("parties' test", "party_test_accuracy"),
@@ -279,6 +282,13 @@ class ProgressSink:
             f"ETA {format_clock(seconds * rounds_left)}" if predicts else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",
         ]
+
+    def _format_monitored(self) -> str:
+        """Format the score of ``evaluate.monitor``, unless every status line has it anyway."""
+        monitored = self._totals.monitored
+        if monitored is None or monitored.key in ("accuracy", "loss"):
+            return ""
+        return self._format_score(monitored.name, monitored.key)
 
     def _format_score(self, name: str, key: str, digits: str = ".4f") -> str:
         """Format the latest value of a score, with ``~`` for an estimate and ``@round`` for an old one."""

@@ -76,6 +76,19 @@ class Score(NamedTuple):
     value: float
 
 
+class Monitored(NamedTuple):
+    """The key of the score that judges a run, and its sign: 1 if higher is better, and -1 otherwise."""
+
+    key: str
+    sign: int
+
+    @property
+    def name(self) -> str:
+        """The score's label. A user's metric is marked as one if a built-in score has its name."""
+        name = self.key.replace(METRICS, "", 1)
+        return f"metric {name}" if name != self.key and name in _DIRECTIONS else name
+
+
 @dataclass(slots=True)
 class Totals:
     """Running totals of metrics.jsonl records.
@@ -88,6 +101,7 @@ class Totals:
     so one entry may then hold the bytes of several processes. ``bytes_training`` sums
     :func:`training_bytes`, and ``simulated`` says whether it includes bytes that were not really sent.
     ``exchange_seconds`` is the time of communication without the waiting for slower ranks.
+    ``best`` also tracks the ``monitored`` score.
     """
 
     rounds: int = 0
@@ -104,6 +118,7 @@ class Totals:
     gossip: str = ""
     sampled: set[str] = field(default_factory=set)
     exchange_seconds: float = 0.0
+    monitored: Monitored | None = None
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Add one round's record to the totals. Missing keys are skipped."""
@@ -144,7 +159,10 @@ class Totals:
 
     def _add_score(self, key: str, score: Score) -> None:
         self.last[key] = score
-        if key not in self.estimated and (sign := _DIRECTIONS.get(key)):
+        sign = _DIRECTIONS.get(key)
+        if self.monitored is not None and key == self.monitored.key:
+            sign = self.monitored.sign
+        if sign and key not in self.estimated:
             best = self.best.get(key)
             if sign * score.value > (sign * best.value if best else -math.inf):
                 self.best[key] = score
