@@ -69,6 +69,7 @@ OTHERS = {
     "texts": ([{"x": x, "target": f"word {x[0]}", "ids": [1, 2]} for x in X], None),
     "dataclass": (TensorDataset(X, LABELS), as_record),
     "mapping": (TensorDataset(X, LABELS), as_encoding),
+    "mapping with a mask": (TensorDataset(X, LABELS.bool()), as_encoding),
     "arrays": (TensorDataset(X, LABELS), lambda samples: [part.numpy() for part in default_collate(samples)]),
 }
 CASES = PAIRS | OTHERS
@@ -175,7 +176,8 @@ def notices(caplog):
         ("float labels", ["float32 (b, 1)", "float32 (b,)"]),
         ("mask", ["int64 (b,)", "bool (b,)"]),
         ("no labels", ["form float32 (b, *)", "[float64 (b, *)]"]),
-        ("mapping", ["form {x", "Encoding{x"]),
+        ("mapping", []),
+        ("mapping with a mask", ["form {x", "Encoding{x"]),
         ("bytes", []),
         ("tuple", []),
     ],
