@@ -86,6 +86,10 @@ class ModelIdentity:
         in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
         return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
 
+    def is_trained(self, name: str) -> bool:
+        """Return whether the module's tensor of this name is in the flat vector."""
+        return _plain(name) in self.trained
+
     def is_frozen(self, name: str) -> bool:
         """Return whether the module's tensor of this name is frozen or constant."""
         return _plain(name) in self.frozen

@@ -3,6 +3,7 @@
     root/round-00000012/server.safetensors         the state that all ranks share; written by rank 0
                         model.safetensors          the module's state, for its users (see export), without
                                                    the frozen weights that all checkpoints share (see frozen)
+                        pretrained.safetensors     for a model of transformers or PEFT (see pretrained)
                         parties-0000.safetensors   the parties of rank 0; tensors are named "PARTY/NAME"
                         parties-0001.safetensors   the parties of rank 1; none if they have no state
                         manifest.json              round, meta, SHA-256 of the files, the file of each party,
@@ -49,6 +50,7 @@ from hpc_fl.errors import CheckpointError, ConfigError
 
 SERVER: Final = "server.safetensors"
 MODEL: Final = "model.safetensors"
+PRETRAINED: Final = "pretrained.safetensors"
 
 
 @dataclass
@@ -67,6 +69,7 @@ class Snapshot:
             checkpoint can be detected.
         model: The module's ``state_dict`` for export. Resuming does not read it.
         format: The version of the tensors' format; see :mod:`hpc_fl.checkpoint.migrations`.
+        pretrained: What an export for ``from_pretrained`` needs, if anything. Resuming does not read it.
     """
 
     round: int
@@ -76,6 +79,7 @@ class Snapshot:
     hosted: Sequence[int] = ()
     model: dict[str, Tensor] = field(default_factory=dict)
     format: int = FORMAT
+    pretrained: dict[str, Tensor] = field(default_factory=dict)
 
     def materialized(self) -> "Snapshot":
         """Return this snapshot with every lazy tensor read into host memory."""
@@ -84,6 +88,7 @@ class Snapshot:
             tensors=materialize_all(self.tensors),
             parties={party: materialize_all(state) for party, state in self.parties.items()},
             model=materialize_all(self.model),
+            pretrained=materialize_all(self.pretrained),
         )
 
 
@@ -296,6 +301,8 @@ def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
     if rank == 0:
         tensors_by_file[SERVER] = snapshot.tensors
         tensors_by_file[MODEL] = snapshot.model
+        if snapshot.pretrained:
+            tensors_by_file[PRETRAINED] = snapshot.pretrained
 
     name = f"parties-{rank:04d}.safetensors"
     states = {party: state for party, state in snapshot.parties.items() if state}

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 ROUND = "The checkpoint's round number, or best (default: the newest)."
 FORMAT = (
-    "safetensors, pt for torch.load, or csv for the named coefficients of a linear model on tables (default: "
-    "from the suffix of --output)."
+    "safetensors, pt for torch.load, pretrained for a folder that transformers or PEFT loads, or csv for the "
+    "named coefficients of a linear model on tables (default: from the suffix of --output)."
 )
-OUTPUT = "Output file (default: RUN_DIR/round-N.FORMAT, or ./RUN-round-N.FORMAT if that is read-only)."
+OUTPUT = "Output file or folder (default: RUN_DIR/round-N.FORMAT, or ./RUN-round-N.FORMAT if read-only)."
 _FORMATS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt", ".csv": "csv"}
 
 
@@ -39,7 +39,7 @@ def export(
         str | None, typer.Option("--party", help="Export this party's model, by name or number.")
     ] = None,
 ) -> None:
-    """Export a model as a PyTorch state dict, or its coefficients as CSV.
+    """Export a model as a PyTorch state dict or a folder for from_pretrained, or its coefficients as CSV.
 
     A state dict is for module.load_state_dict. Unless --small is given, loading it does not need hpc_fl.
     """
@@ -57,10 +57,7 @@ def export(
     checkpoint = find_checkpoint(run_dir, round_)
     kind = kind or _FORMATS.get("" if output is None else output.suffix, "safetensors")
     lazy = kind != "csv"  # Large tensors stay on disk until they are written.
-    if kind not in _FORMATS.values():
-        raise ConfigError(f"--format: got {kind!r}, expected safetensors, pt or csv")
-    if small and not lazy:
-        raise ConfigError("--small quantises weights, and --format csv writes coefficients; remove --small")
+    _check_format(kind, small=small)
 
     if party is None:
         stored_state = read_model(checkpoint, lazy=lazy)
@@ -79,6 +76,9 @@ def export(
         name = f"{name}-small"
 
     output = output or run.output(f"{name}.{kind}")
+    if kind == "pretrained":
+        typer.echo(_export_pretrained(checkpoint, state, output, of_party=party is not None))
+        return
     if kind == "csv":
         from hpc_fl.sites.export.coefficients import write_coefficients
 
@@ -123,6 +123,32 @@ def apply_model(
     for remark in scores.remarks:
         typer.echo(f"{table.name}: {remark}")
     typer.echo(f"{output}: {len(scores.values)} rows")
+
+
+def _check_format(kind: str, *, small: bool) -> None:
+    if kind not in (*_FORMATS.values(), "pretrained"):
+        raise ConfigError(f"--format: got {kind!r}, expected safetensors, pt, pretrained or csv")
+    if small and kind == "pretrained":
+        raise ConfigError("from_pretrained cannot load the 8-bit weights of --small; remove --small")
+    if small and kind == "csv":
+        raise ConfigError("--small quantises weights, and --format csv writes coefficients; remove --small")
+
+
+def _export_pretrained(checkpoint: Path, state: dict[str, Tensor], output: Path, *, of_party: bool) -> Path:
+    """Write the folder ``output``, and return the path to pass to ``from_pretrained``."""
+    from hpc_fl.checkpoint.pretrained import ADAPTER, COMPUTED, CONFIG, read_pretrained
+    from hpc_fl.engine.rundir import RunDir
+
+    folder = read_pretrained(checkpoint)
+    if RunDir(output).holds_run() or output.resolve().parent == checkpoint.resolve().parent:
+        raise ConfigError(f"--output: {output} holds a run or a checkpoint; choose another folder")
+    if of_party and any(key.startswith(COMPUTED) for key in folder.tensors):
+        raise ConfigError(
+            "--party: PEFT computes this kind of adapter from the weights, and the checkpoint has only the "
+            "global model's. Export the party's state dict with --format safetensors."
+        )
+    folder.write(state, output)
+    return output if CONFIG in folder.texts else output / ADAPTER
 
 
 def _fitted_despite_noise(run: RunDir) -> bool:

@@ -5,6 +5,7 @@
     runs/digits-20261120-093000/
         config.yaml  versions.json  metrics.jsonl  events.jsonl  report.html  curves.png  trace.json
         model.safetensors  topology.json  checkpoints/round-00000010/...  tensorboard/
+        config.json  generation_config.json  or  adapter/     (for a model of transformers or PEFT)
 """
 
 import json
@@ -214,9 +215,29 @@ class RunDir:
             self.path.mkdir(parents=True, exist_ok=True)
             # Write config.yaml last, so that its presence implies versions.json even after a kill.
             replace_durably(self.versions, json.dumps(metadata, indent=2).encode())
-            replace_durably(self.config, f"format: {FORMAT}\n{dump_config(config)}".encode())
+            replace_durably(self.config, _config_text(config, facts).encode())
         except OSError as error:
             raise _unwritable(self.path, error) from error
+
+
+def _config_text(config: Config, facts: Mapping[str, Any]) -> str:
+    """Return the text of config.yaml, with a comment at each key that an object from Python has replaced.
+
+    The values stay, so that the file loads as the configuration with which the script resumes its run.
+    """
+    given = facts.get(GIVEN, ())
+    comments = {}
+    if "data" in given:
+        comments["data"] = "The data came from Python, as train(dataset=...), in place of those named here."
+    if "model" in given:
+        comments["model"] = "The model came from Python, as train(model=...), in place of the one named here."
+    if NAMED_PARTIES in (facts.get(DATA) or {}):
+        comments["partition"] = "Not used: the data came from Python with their parties."
+
+    text = f"format: {FORMAT}\n{dump_config(config)}"
+    for key, comment in comments.items():
+        text = text.replace(f"\n{key}:", f"\n# {comment}\n{key}:", 1)
+    return text
 
 
 def _unwritable(path: Path, error: OSError) -> HpcFlError:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import shlex
+from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 
-from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
+from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import write_model
+from hpc_fl.checkpoint.pretrained import PretrainedFolder, remove_configuration
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
 from hpc_fl.checkpoint.split.split_state import SplitState
@@ -26,8 +28,9 @@ from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.slots import named_tensors, replace_tensors
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
+from hpc_fl.engine.assemble.pretrained import describe_pretrained, has_adapters, is_pretrained
 from hpc_fl.engine.rounds import Rounds, RoundState
-from hpc_fl.errors import listed
+from hpc_fl.errors import HpcFlError, listed
 from hpc_fl.models.deferred import gather_on_host
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.strategies.streams import split_into_fragments
@@ -72,6 +75,7 @@ class Checkpointer:
         assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
+        self._is_pretrained = not assembles and is_pretrained(context.model.module)
 
     def store_frozen(self) -> None:
         """Write the frozen weights that all checkpoints share, unless the folder has them.
@@ -92,10 +96,27 @@ class Checkpointer:
         self.store_frozen()
         remote = RemoteTensors(self._context.party)
         snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), remote)
-        snapshot.model = self._frozen.without(snapshot.model)
+        state = snapshot.model
+        snapshot.model = self._frozen.without(state)
+        if state:
+            snapshot.pretrained = self._pretrained_tensors(state, set(snapshot.model))
         folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
         self._model_file = folder / MODEL if self._spread else None
         return folder
+
+    def _pretrained_tensors(self, state: Mapping[str, Tensor], stored: set[str]) -> dict[str, Tensor]:
+        """Return what ``export --format pretrained`` needs beside the ``stored`` keys of ``state``."""
+        module = self._context.model.module
+        if not self._is_pretrained:
+            return {}
+        if self._frozen.file is not None:
+            stored = stored | {*self._frozen.stored, *self._frozen.tied}
+        try:
+            folder = describe_pretrained(module, self._context.identity, state, stored)
+            require_writable(folder.tensors)
+        except Exception as error:  # The checkpoint is of use all the same, and the export gives the reason.
+            folder = PretrainedFolder(obstacle=f"{error!r}. Export a state dict with --format safetensors.")
+        return folder.encode()
 
     def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
         """Return a checkpoint's content and the frozen weights, with other ranks' tensors copied here."""
@@ -196,8 +217,11 @@ class Checkpointer:
         name = self._frozen.file
         return None if file is None or name is None else file.parent.parent / name
 
-    def write_model(self, path: Path) -> None:
-        """Write the finished module's ``state_dict``. A single rank may call this."""
+    def write_model(self, path: Path) -> str:
+        """Write the finished module's ``state_dict``, and beside it the files for ``from_pretrained``.
+
+        A single rank may call this. It returns a notice if a model of transformers or PEFT gets no such files.
+        """
         if self._model_file is not None:
             state = open_frozen(self._model_file.parent, self._frozen.meta()) | open_tensors(self._model_file)
         else:
@@ -205,6 +229,31 @@ class Checkpointer:
             if not self._context.config.checkpoint.frozen:
                 state = self._frozen.without(state)
         write_model(state, path)
+        if not self._is_pretrained:
+            return ""
+        try:
+            obstacle = self._write_pretrained(state, path.parent)
+        except Exception as error:  # The trained model is on disk already.
+            reason = str(error) if isinstance(error, HpcFlError) else repr(error)
+            return (
+                f"warning: the files for from_pretrained were not written: {reason}. Call "
+                "result.model.save_pretrained, or load model.safetensors with load_state_dict."
+            )
+        return f"from_pretrained cannot load the run folder: {obstacle}" if obstacle else ""
+
+    def _write_pretrained(self, state: Mapping[str, Tensor], path: Path) -> str:
+        """Complete the folder whose model file holds ``state``. Return why not, if it would load wrongly."""
+        if not has_adapters(self.module):
+            remove_configuration(path)  # It may be that of an earlier end of this run.
+        whole = tensors_of(self.module) | dict(state)
+        folder = describe_pretrained(self.module, self._context.identity, whole, set(state))
+        if any(key != source for key, source in folder.weights.get(MODEL, {}).items()):
+            return (
+                "torch.compile has renamed the model's keys. For a folder with the original keys, run: "
+                f"hpc-fl export {shlex.quote(str(path))} --format pretrained"
+            )
+        folder.write(state, path, has_model=True)
+        return folder.obstacle
 
     def release(self) -> None:
         """Detach :attr:`module` from the run. A module that was split is then on the CPU."""

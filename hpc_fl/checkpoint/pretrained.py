@@ -1,0 +1,123 @@
+"""Folders that ``from_pretrained`` of transformers or PEFT loads. Writing one needs neither library.
+
+    config.json  generation_config.json  model.safetensors        a model of transformers
+    adapter/adapter_config.json  adapter/adapter_model.safetensors    a model of PEFT, without its base model
+
+Each checkpoint of such a model stores a :class:`PretrainedFolder`, which says how to make these files.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.checkpoint.files import DamagedError, replace_durably
+from hpc_fl.checkpoint.lazy import materialize
+from hpc_fl.checkpoint.model_file import write_model
+from hpc_fl.checkpoint.store import MODEL, PRETRAINED, read_manifest
+from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.errors import CheckpointError
+
+CONFIG: Final = "config.json"
+GENERATION_CONFIG: Final = "generation_config.json"
+ADAPTER: Final = "adapter"
+ADAPTER_CONFIG: Final = "adapter_config.json"
+ADAPTER_MODEL: Final = "adapter_model.safetensors"
+COMPUTED: Final = "computed/"
+"""The start of the key of a tensor that PEFT computes from the weights, such as an encoded prompt."""
+_DESCRIPTION: Final = "description.json"
+
+
+@dataclass(frozen=True)
+class PretrainedFolder:
+    """The content of a folder for ``from_pretrained``, in terms of the module's ``state_dict``.
+
+    Attributes:
+        texts: The text of each configuration file, by its path in the folder.
+        weights: For each safetensors file, the ``state_dict`` key behind each of the file's keys.
+        tensors: The tensors that ``weights`` names, but that the stored ``state_dict`` lacks.
+        obstacle: Why the model has no such folder, and what to do. If it is set, the rest is empty.
+    """
+
+    texts: dict[str, str] = field(default_factory=dict)
+    weights: dict[str, dict[str, str]] = field(default_factory=dict)
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    obstacle: str = ""
+
+    def encode(self) -> dict[str, Tensor]:
+        """Return the tensors of a checkpoint's file, which :func:`read_pretrained` reads."""
+        description = json.dumps({"texts": self.texts, "weights": self.weights, "obstacle": self.obstacle})
+        as_bytes = torch.frombuffer(bytearray(description.encode()), dtype=torch.uint8)
+        return self.tensors | {_DESCRIPTION: as_bytes}
+
+    def write(self, state: Mapping[str, Tensor], path: Path, *, has_model: bool = False) -> None:
+        """Write the files into the folder ``path``, the configurations last.
+
+        Args:
+            state: The module's ``state_dict``, whose tensors may be lazy.
+            path: The folder, which is created if need be.
+            has_model: Whether the folder's ``model.safetensors`` holds ``state`` already.
+
+        Raises:
+            CheckpointError: If a file cannot be written, or ``config.json`` belongs to something else.
+        """
+        tensors = self.tensors | dict(state)
+        try:
+            if CONFIG in self.texts:
+                remove_configuration(path)
+                if (path / CONFIG).exists():
+                    raise CheckpointError(f"{path / CONFIG} exists, and is no configuration of transformers")
+            for name, sources in self.weights.items():
+                if name != MODEL or not has_model:
+                    content = {key: tensors[source] for key, source in sources.items()}
+                    write_model(content, _new_file(path, name))
+            for name, text in self.texts.items():
+                replace_durably(_new_file(path, name), text.encode())
+        except OSError as error:
+            raise CheckpointError(f"{error.filename or path} cannot be written ({error.strerror})") from error
+
+
+def _new_file(folder: Path, name: str) -> Path:
+    """Return the path of a file in ``folder``, and create the folders above it."""
+    if Path(name).is_absolute() or ".." in Path(name).parts:
+        raise CheckpointError(f"the file {name} would lie outside {folder}; give the adapter a plain name")
+    file = folder / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    return file
+
+
+def remove_configuration(path: Path) -> None:
+    """Remove the configurations that transformers would load from a folder. Raises OSError."""
+    for file in (path / CONFIG, path / GENERATION_CONFIG):
+        # A user's script may keep its own settings under such a name.
+        if file.is_file() and b'"transformers_version"' in file.read_bytes():
+            file.unlink()
+
+
+def read_pretrained(checkpoint: Path) -> PretrainedFolder:
+    """Read what a checkpoint stores about its model's folder.
+
+    Raises:
+        CheckpointError: If the model has no such folder, or the checkpoint is damaged.
+    """
+    try:
+        record = read_manifest(checkpoint).files.get(PRETRAINED)
+        if record is None:
+            raise CheckpointError(
+                f"--format pretrained: {checkpoint.name} holds no model of transformers or PEFT, or was "
+                "written before hpc_fl 0.10. Export a state dict with --format safetensors, load it into "
+                "your model, and call its save_pretrained."
+            )
+        tensors = open_tensors(checkpoint / PRETRAINED, record)
+        description = json.loads(materialize(tensors.pop(_DESCRIPTION)).numpy().tobytes())
+    except (DamagedError, OSError) as error:
+        raise CheckpointError(f"{checkpoint.name}: {error}; choose another --round") from error
+    if description["obstacle"]:
+        raise CheckpointError(f"--format pretrained: {description['obstacle']}")
+    return PretrainedFolder(description["texts"], description["weights"], tensors)
