@@ -302,7 +302,8 @@ class _Finder:
 
 
 # The three finders must come before Python's own, which would load a module without its old names.
-sys.meta_path[:0] = _Finder(), MovedModules(), FormerPaths()
+# An import in another thread may be iterating over the list, so it is replaced and not changed.
+sys.meta_path = [_Finder(), MovedModules(), FormerPaths(), *sys.meta_path]
 # No finder sees these two modules: hpc_fl.build has no file, and hpc_fl is already being imported.
 sys.modules["hpc_fl.build"] = _build = ModuleType("hpc_fl.build", "A package that is gone.")
 vars(sys.modules["hpc_fl"])["build"] = _build

@@ -73,12 +73,15 @@ class Isolation:
             _adapt(sys.modules[name])
         finder = _AdaptOnImport()
         _party.device = device
-        sys.meta_path.insert(0, finder)
+        # An import in another thread may be iterating over the list, so it is replaced and not changed.
+        with _lock:
+            sys.meta_path = [finder, *sys.meta_path]
         try:
             with self._own_accelerate_state(device):
                 yield
         finally:
-            sys.meta_path.remove(finder)
+            with _lock:
+                sys.meta_path = [other for other in sys.meta_path if other is not finder]
             _party.device = None
 
     @contextmanager
