@@ -1,6 +1,7 @@
 """Scalars for TensorBoard, written without torch or TensorFlow."""
 
 import importlib.util
+import logging
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Any, Final
 
 from hpc_fl.core.telemetry.background import BackgroundSink, Timed
 from hpc_fl.core.telemetry.events import RunStarted
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import HpcFlError
 
 # Seconds until a scalar is on disk; TensorBoard itself polls every 30 s.
@@ -18,19 +20,27 @@ class TensorBoardSink(BackgroundSink):
     """Writes the numbers of each round as scalars into `directory`; the step is the round.
 
     A thread imports tensorboard (0.4 s) and writes. A resumed run hides the points of an earlier session from
-    its first round on. Raises HpcFlError at once when tensorboard is not installed, and at the next event or
-    at `close` when writing failed.
+    its first round on. A ``required`` sink raises HpcFlError at once when tensorboard is not installed, and
+    at the next event or at `close` when writing failed. Any other sink warns once, and writes no more.
     """
 
-    def __init__(self, directory: Path) -> None:
-        if importlib.util.find_spec("tensorboard") is None:
+    def __init__(self, directory: Path, *, required: bool = True) -> None:
+        if required and importlib.util.find_spec("tensorboard") is None:
             advice = 'pip install "hpc_fl[tensorboard]"'
             raise HpcFlError(f"TensorBoard output needs the package tensorboard: {advice}")
         super().__init__()
         self._directory = directory
+        self._required = required
 
     def failed(self, why: Exception) -> None:
-        raise HpcFlError(f"TensorBoard files in {self._directory}: {why}") from why
+        if self._required:
+            raise HpcFlError(f"TensorBoard files in {self._directory}: {why}") from why
+        print_and_log(
+            __name__,
+            logging.WARNING,
+            f"warning: the run writes no more TensorBoard files to {self._directory}: {why}. metrics.jsonl "
+            "has all results. Set telemetry.tensorboard=false to do without these files.",
+        )
 
     def write(self, events: Iterator[Timed]) -> None:
         from tensorboard.compat.proto.event_pb2 import Event as Record

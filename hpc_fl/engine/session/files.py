@@ -67,7 +67,7 @@ def make_sinks(
     """
     sinks: list[Sink] = [JsonlSink(folder.metrics, after_round, recovering=recovering)]
     if is_enabled(config.telemetry.tensorboard, "tensorboard"):
-        sinks.append(TensorBoardSink(folder.tensorboard))
+        sinks.append(TensorBoardSink(folder.tensorboard, required=config.telemetry.tensorboard is True))
     sinks += [sink(folder.path) for key, sink in TRACKERS.items() if getattr(config.telemetry, key)]
     if config.telemetry.progress:
         sinks.append(ProgressSink())
