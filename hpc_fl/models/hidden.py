@@ -35,15 +35,17 @@ def hidden_matrices(
 
     # Unfreeze everything for this pass, so that a frozen output layer also appears in the autograd graph.
     frozen = [param for param in parameters.values() if param.is_floating_point() and not param.requires_grad]
-    with torch.enable_grad():
+    try:
+        with torch.enable_grad():
+            for param in frozen:
+                param.requires_grad_()
+            logits, loss = read_output(call(module.eval(), x, targets))
+    finally:
         for param in frozen:
-            param.requires_grad_()
-        logits, loss = read_output(call(module.eval(), x, targets))
+            param.requires_grad = False
+        module.train(was_training)
     outputs = loss if logits is None else logits
     assert outputs is not None
-    for param in frozen:
-        param.requires_grad = False
-    module.train(was_training)
 
     layers = (layer for layer in module.modules() if isinstance(layer, _NO_MATRICES))
     excluded = _last_factors(outputs)

@@ -210,6 +210,8 @@ class PrivateBackward:
         (noisy,) = total.release(self._group, cost)
         parts = noisy.div_(divisor).split_with_sizes(self._sizes)
         for parameter, part in zip(self._model.parameters, parts, strict=True):
+            if not parameter.requires_grad:
+                continue
             grad = part.view_as(parameter).to(parameter.dtype)
             parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
 

@@ -26,6 +26,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
+from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.slots import cast_input
 from hpc_fl.data.batch import Batch
 from hpc_fl.errors import ModelError
@@ -175,6 +176,9 @@ class PerSampleGradients:
             logger.info("DP-SGD takes one backward pass per sample, because vmap failed: %s", reason)
             self._vmap_works = False
             return None
+        for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):
+            if not parameter.requires_grad:  # A frozen layer must not use up the clipping norm.
+                grads[segment.name] = torch.zeros_like(grads[segment.name])
         return torch.cat([grads[name].reshape(len(x), -1).float() for name in values], 1), losses.detach()
 
     def _is_plain(self, sample: Batch) -> bool:
@@ -202,7 +206,7 @@ class PerSampleGradients:
                 losses[index] = loss.detach()
                 if not loss.requires_grad:  # A branch of the model has used no parameter.
                     continue
-                grads = torch.autograd.grad(loss, parameters, allow_unused=True)
+                grads = gradients_of(loss, parameters)
             for column, grad in zip(columns, grads, strict=True):
                 if grad is not None:
                     column[index] = grad.to_dense() if grad.is_sparse else grad

@@ -136,6 +136,8 @@ class LocalBuffers:
         """Under ``training.local``, each party's packed ``context.state``."""
         self.function_metrics: dict[int, dict[str, float]] = {}
         """Under ``training.local``, the metrics of each party that has trained since the last record."""
+        self.function_unfrozen: set[str] = set()
+        """Under ``training.local``, the parameters that were built frozen and the function has unfrozen."""
         self.secure_sum: Callable[[Tensor, Sequence[int]], None] | None = None
         """Under secure aggregation, sums a float64 host tensor over the ranks in place. The tensor holds the
         summed state of the given parties, and then their number.

@@ -113,6 +113,7 @@ class RunContext:
         compression: The encoding, and whether parties start ahead.
         checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
         scorer: Scores models with the user's evaluation function, if the run has one.
+        own_callbacks: Whether the user has passed callbacks on this rank.
     """
 
     config: Config
@@ -147,6 +148,7 @@ class RunContext:
     compression: CompressionPlan = field(default_factory=CompressionPlan)
     checkpoint_bytes: tuple[int, int] = (0, 0)
     scorer: FunctionScorer | None = None
+    own_callbacks: bool = False
 
     @property
     def has_accuracy(self) -> bool:
@@ -410,6 +412,7 @@ def _with_training(
         own_model=given.own_model,
         training_placement=training_placement,
         own_hooks=given.own_hooks,
+        own_callbacks=bool(given.callbacks),
         compression=placed.buffers.compression,
         checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes=ceil(world.size / world.local_size)),
         why_codec=placed.why_codec,

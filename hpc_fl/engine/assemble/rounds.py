@@ -40,6 +40,7 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.duality_gap import DualityGap
 from hpc_fl.engine.callbacks.evaluation_function import EvaluationRounds
+from hpc_fl.engine.callbacks.freezing import FrozenLayers, UnfrozenLayers
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.model_checks import ModelChecks
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
@@ -117,7 +118,22 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
             keeps_working_model=rounds.is_lean,
         )
         rounds.callbacks = CallbackGroup([*rounds.callbacks.members, noise])
+    rounds.callbacks = CallbackGroup([*rounds.callbacks.members, *_freezing_callbacks(context, rounds)])
     return rounds
+
+
+def _freezing_callbacks(context: RunContext, rounds: Rounds) -> list[Callback]:
+    """Return the callbacks that follow the freezing and unfreezing of layers. Every rank must call this."""
+    if context.config.mode is Mode.VERTICAL:  # Its parties step their own layers, and exchange none.
+        return []
+    unfrozen = UnfrozenLayers(context.model, context.buffers.function_unfrozen, rounds.warnings.append)
+    # Sites do not tell each other what their callbacks do.
+    if not isinstance(rounds, GlobalModelRounds) or context.config.data.local:
+        return [unfrozen]
+    # Only a callback can freeze a layer, so other runs are spared a message in each round.
+    if not allgather_integers(context.transport, int(context.own_callbacks)).any():
+        return [unfrozen]
+    return [unfrozen, FrozenLayers(context.model, context.transport)]
 
 
 def _measures_noise(context: RunContext) -> bool:

@@ -84,9 +84,9 @@ def make_scheduler(
         # The background thread trains on a copy, because the main thread evaluates the model meanwhile.
         twin = model.twin()
         twin_buffers = LocalBuffers(twin)
-        trainer = BackgroundTrainer(
-            _loop(make_executor(context, twin, work, twin_buffers)), twin_buffers, buffers
-        )
+        twin_executor = _loop(make_executor(context, twin, work, twin_buffers))
+        copies = list(zip(model.parameters, twin.parameters, strict=True))
+        trainer = BackgroundTrainer(twin_executor, twin_buffers, buffers, copies)
         scheduler = (
             OverlapScheduler(trainer, cohort, context.store.party_ids, config.rounds)
             if config.mode is Mode.OVERLAP

@@ -151,8 +151,8 @@ class StudentTrainer:
                 grads = self._gradient(samples, answers, chosen)
             self.sum(grads)
             with torch.no_grad():
-                for leaf, segment in zip(leaves, model.segments, strict=True):
-                    leaf.grad = segment.of(grads)
+                for leaf, segment, parameter in zip(leaves, model.segments, model.parameters, strict=True):
+                    leaf.grad = segment.of(grads) if parameter.requires_grad else None
                 stepper.step()
                 model.publish()
 

@@ -183,13 +183,14 @@ class VmapExecutor:
         return keys
 
     def _constants(self) -> list[object]:
-        """Return the attributes that a trace holds fixed, such as a dropout rate that a callback sets."""
-        return [
+        """Return what a trace holds fixed but a callback may set: dropout rates, say, and frozen layers."""
+        attributes = [
             value
             for module in self._modules
             for name, value in vars(module).items()
             if isinstance(value, (int, float, str)) and name != "training"
         ]
+        return [*attributes, *(parameter.requires_grad for parameter in self._model.parameters)]
 
     def _sgd_group(self, width: int) -> SgdGroup:
         """Return the reusable group for plain SGD, enlarged to ``width`` rows if it has fewer."""

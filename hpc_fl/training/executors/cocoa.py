@@ -22,7 +22,7 @@ from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, ModelError
 from hpc_fl.training.evaluation.measure import Measure, Sum
 from hpc_fl.training.executor import Received, StepHook, Trained
 
@@ -63,6 +63,11 @@ class Cocoa:
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         assert isinstance(received, Tensor)
+        if frozen := self._model.frozen_segments():
+            raise ModelError(
+                f"training.solver: cocoa solves for all weights at once, but {frozen[0].name} has been "
+                "frozen. Leave it trainable, or remove training.solver."
+            )
         store = self._store.of(party_ids)
         weights = self._matrix(received)
         for party in party_ids:

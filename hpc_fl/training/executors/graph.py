@@ -23,7 +23,9 @@ from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.flat.segments import Segment
 from hpc_fl.core.forward import logits_of
+from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
@@ -99,6 +101,8 @@ class PartySteps:
         self._gradients: dict[tuple[object, ...], Callable[..., Any]] = {}
         self._descents: dict[tuple[object, ...], Descent] = {}
         self.ignored_channels_last = False
+        self.frozen: list[Segment] = []
+        """The parameters that were frozen when the last step was traced."""
         self._closed_form = True
         self._is_random: bool | None = None
         self._draws: dict[int, tuple[Draw, ...]] = {}
@@ -152,10 +156,10 @@ class PartySteps:
     def gradients(
         self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor]
     ) -> tuple[Tensor, list[Tensor | None]]:
-        """Return the intermediate loss tensor, and each parameter's gradient (B, *shape) or None if unused.
+        """Return the intermediate loss tensor, and each parameter's gradient (B, *shape).
 
-        ``x`` has shape (B, b, ...), and ``targets`` is this step's part of :meth:`targets`, followed by its
-        dropout masks.
+        A frozen or unused parameter has None. ``x`` has shape (B, b, ...), and ``targets`` is this step's
+        part of :meth:`targets`, followed by its dropout masks.
         """
         signature = (x.shape, targets[0].shape, parameters[0].stride(0))
         gradients = self._gradients.get(signature)
@@ -191,6 +195,8 @@ class PartySteps:
         # Autograd cannot use inference-mode tensors, and the model may overwrite x, so those are cloned.
         inputs = (tensor.clone() if tensor.is_inference() else tensor for tensor in (*targets, *parameters))
         self._model.module.train()
+        pairs = zip(self._model.segments, self._model.parameters, strict=True)
+        self.frozen = [segment for segment, parameter in pairs if not parameter.requires_grad]
         with _tracing(x.device):
             graph = make_fx(self._step)(x.clone(), *inputs)
         simplify(graph)
@@ -209,7 +215,8 @@ class PartySteps:
             values = dict(zip(names, party_values, strict=True))
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
-        leaves = tuple(param.detach().requires_grad_() for param in parameters)
+        pairs = zip(parameters, self._model.parameters, strict=True)
+        leaves = tuple(rows.detach().requires_grad_(parameter.requires_grad) for rows, parameter in pairs)
         with (
             _WithoutChannelsLast() as layout,
             _FrozenPaddingRows(),
@@ -221,10 +228,10 @@ class PartySteps:
         # A loss with a closed form gives the outputs' gradient directly. Any other goes through autograd.
         if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
-            return kept, *torch.autograd.grad(outputs, leaves, gradient, allow_unused=True)
+            return kept, *gradients_of(outputs, leaves, gradient)
         y, weights = targets
         loss = (vmap(self._loss.per_sample)(outputs, y) * weights).sum(1)
-        return loss.detach(), *torch.autograd.grad(loss.sum(), leaves, allow_unused=True)
+        return loss.detach(), *gradients_of(loss.sum(), leaves)
 
 
 @contextmanager

@@ -250,6 +250,8 @@ class RowGroup:
         if self.hook is not None:
             rows = self.values[:active], grads[:active], self.received[:active]
             self.hook.gradient(self.ids[:active], *rows)
+            for segment in self.steps.frozen:  # A correction must not train a frozen layer.
+                segment.of(grads).zero_()
         if self.work.clip_norm is not None:
             clip_rows_(grads[:active], self.work.clip_norm)
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.core.flat.segments import as_real
+from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
 from hpc_fl.errors import ModelError
@@ -71,12 +72,15 @@ class HogwildExecutor(LoopExecutor):
                 self._publish()
                 if (loss := self._checked_loss(batch)) is None:
                     continue
-                gradients = torch.autograd.grad(loss, model.parameters, allow_unused=True)
+                gradients = gradients_of(loss, model.parameters)
                 gradients = tuple(None if part is None else as_real(part) for part in gradients)
                 if hook is not None:
                     flat_gradient = self._flattened(gradients)
                     hook.gradient(ids, params, flat_gradient[shared].unsqueeze(0), start)
-                    gradients = tuple(segment.of(flat_gradient) for segment in model.segments)
+                    gradients = tuple(
+                        segment.of(flat_gradient) if parameter.requires_grad else None
+                        for segment, parameter in zip(model.segments, model.parameters, strict=True)
+                    )
                 self._add(gradients, rate)
                 if hook is not None:
                     hook.project(ids, params, start)

@@ -296,6 +296,8 @@ class LocalStepper:
         if self.hook is not None:
             rows = self._row(model.params), self._row(grads), self._row(self.received)
             self.hook.gradient((self.party,), *rows)
+            for segment in model.frozen_segments():  # A correction must not train a frozen layer.
+                segment.of(grads).zero_()
         if work.clip_norm is not None:
             clip_rows_(grads.unsqueeze(0), work.clip_norm, model.share)
         for leaf, grad in zip(self._leaves, self._leaf_gradients(grads), strict=True):

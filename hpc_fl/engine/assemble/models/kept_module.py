@@ -16,11 +16,14 @@ class KeptModule:
     def __init__(self) -> None:
         self._kept: tuple[Hashable, BuiltModule, InitialValues] | None = None
         self._frozen: dict[str, Tensor] = {}
+        self._requires_grad: dict[str, bool] = {}
 
     def get(self, key: Hashable, build: Callable[[], BuiltModule]) -> BuiltModule:
         """Return the kept module with its initial values, or build one if ``key`` has changed."""
         if self._kept is not None:
             kept_key, built, initial = self._kept
+            for name, parameter in built.module.named_parameters():  # A callback may have frozen some.
+                parameter.requires_grad_(self._requires_grad.get(name, parameter.requires_grad))
             initial.restore(built.module)  # The model function may return the same module again.
             while self._frozen:
                 name, value = self._frozen.popitem()
@@ -32,6 +35,7 @@ class KeptModule:
             self._kept = None
         built = build()
         self._kept = key, built, InitialValues(built.module)
+        self._requires_grad = {name: param.requires_grad for name, param in built.module.named_parameters()}
         return built
 
     def keep_frozen(self, built: BuiltModule) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -36,6 +37,7 @@ class BackgroundTrainer:
         executor: The executor of the copy.
         thread_buffers: The parties' local buffers for the copy.
         buffers: The main thread's local buffers, which are saved in checkpoints.
+        copies: Each trainable parameter of the main thread's model, with its copy.
 
     Attributes:
         loop: The executor of the copy.
@@ -43,13 +45,31 @@ class BackgroundTrainer:
         stopped: Set this to abort training before the next local step.
     """
 
-    def __init__(self, executor: LoopExecutor, thread_buffers: LocalBuffers, buffers: LocalBuffers) -> None:
+    def __init__(
+        self,
+        executor: LoopExecutor,
+        thread_buffers: LocalBuffers,
+        buffers: LocalBuffers,
+        copies: Sequence[tuple[Tensor, Tensor]] = (),
+    ) -> None:
         self.loop = executor
         self.executor: Executor = executor
         self.stopped = False
         self._thread_buffers = thread_buffers
         self._buffers = buffers
+        self._copies = copies
+        self._requires_grad = [parameter.requires_grad for parameter, _ in copies]
+        self._freezing: deque[tuple[int, Tensor, bool]] = deque()
+        """The changes that the thread has yet to make: (first round, copy, its new ``requires_grad``)."""
+        thread_buffers.function_unfrozen = buffers.function_unfrozen
         executor.before_step = self._check
+
+    def follow_freezing(self, round_: int) -> None:
+        """Let the copy take over from ``round_`` on what the main thread has frozen or unfrozen by now."""
+        for index, (parameter, copy) in enumerate(self._copies):
+            if parameter.requires_grad != self._requires_grad[index]:
+                self._requires_grad[index] = parameter.requires_grad
+                self._freezing.append((round_, copy, parameter.requires_grad))
 
     def _check(self) -> None:
         if self.stopped:
@@ -65,6 +85,9 @@ class BackgroundTrainer:
         self, parties: Sequence[int], params: Tensor, round_: int, hook: StepHook | None
     ) -> Iterator[BackgroundResult]:
         """Train the parties from ``params``, in the background thread. May raise :class:`Interrupted`."""
+        while self._freezing and self._freezing[0][0] <= round_:
+            _, copy, requires_grad = self._freezing.popleft()
+            copy.requires_grad_(requires_grad)
         for trained in self.executor.train(parties, params, round_, hook):
             trained.update = trained.update.clone()  # the next party reuses this memory
             buffers = self._thread_buffers

@@ -71,6 +71,7 @@ class OverlapScheduler(ArrivalScheduler):
             if round_ not in self._results:
                 start = self.stale_models[max(0, round_ - 1)]
                 local_parties = [party for party in self(round_) if party in self._hosted]
+                self._trainer.follow_freezing(round_)
                 work = with_thread_context(self._work)
                 self._results[round_] = self._thread.submit(work, local_parties, round_, start, make_hook())
 

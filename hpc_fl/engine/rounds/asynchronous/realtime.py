@@ -141,6 +141,7 @@ class RealTimeScheduler(ArrivalScheduler):
         registry.add_shared("arrivals", save, restore, Placement(host=(_UPDATES,)))
 
     def _publish(self, version: int, params: Tensor, make_hook: MakeHook, used: Arrivals | None) -> None:
+        self._trainer.follow_freezing(version)
         newest = _Version(version, params.clone(), make_hook())
         with self._changed:
             self._newest = newest

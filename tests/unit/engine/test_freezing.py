@@ -1,0 +1,189 @@
+"""A layer that a callback freezes stays, and one that cannot be unfrozen is named."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import torch
+from laws.training_laws import QUIET
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine.assemble.models.kept_module import KeptModule
+from hpc_fl.errors import ModelError
+from hpc_fl.models.hidden import hidden_matrices
+from hpc_fl.privacy.per_sample import PerSampleGradients
+from hpc_fl.training.objectives.losses import LOSSES
+
+DATA = {"name": "synthetic", "samples": 60, "shape": [6], "classes": 3, "test_samples": 20}
+SETTINGS = {"rounds": 4, "parties": 3, "data": DATA, "partition": "shuffle", "telemetry": QUIET}
+TRAINING = {"executor": "loop", "batch_size": 8}
+DECAY = "training.optimizer={name: SGD, lr: 0.1, momentum: 0.9, weight_decay: 0.1}"
+DP = "training.dp={norm: 1.0, multiplier: 1.0}"
+
+
+class Freezer(hpc_fl.Callback):
+    """Builds the model, freezes its first layer in some rounds, and notes what moves."""
+
+    def __init__(self, frozen_in, built_frozen=False):
+        self.frozen_in = frozen_in
+        self.built_frozen = built_frozen
+        self.trained_in = set()
+        self.moved_in = set()
+
+    def build(self):
+        self.model = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 3))
+        self.model[0].requires_grad_(not self.built_frozen)
+        return self.model
+
+    def before_round(self, round_):
+        self.round = round_
+        self.model[0].requires_grad_(round_ not in self.frozen_in)
+
+    def on_trained(self, trained, params, weights):
+        self.before = params[: 7 * 16].clone()
+        if trained.update[:, : 7 * 16].any():
+            self.trained_in.add(self.round)
+
+    def after_server_step(self, params, round_):
+        if not torch.equal(params[: 7 * 16], self.before):
+            self.moved_in.add(self.round)
+
+
+def own_loop(model, batches, context):
+    optimizer = context.optimizer(model.parameters())
+    for x, y in batches:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+
+def train(freezer, folder, *settings, **arguments):
+    config = hpc_fl.make_config(SETTINGS | {"training": TRAINING}, list(settings))
+    return hpc_fl.train(config, model=freezer.build, callbacks=[freezer], run_dir=folder, **arguments)
+
+
+def warnings_of(folder):
+    events = map(json.loads, (folder / "events.jsonl").read_text().splitlines())
+    return [event["text"] for event in events if "unfrozen" in event.get("text", "")]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [DECAY, "training.keep_optimizer=true", "strategy=fedprox"],
+        ["strategy=scaffold"],
+        ["strategy=fedadam"],
+        ["training.executor=vmap"],
+        ["training.executor=vmap", DECAY, "strategy=scaffold"],
+        ["training.executor=hogwild"],
+        [DP, DECAY],
+        ["parallel={stages: 2, trace: true}", DECAY],
+        ["parallel={stages: 2}", DECAY],
+    ],
+    ids=str,
+)
+def test_a_layer_stays_while_it_is_frozen(settings, tmp_path):
+    freezer = Freezer({1, 2})
+    train(freezer, tmp_path, *settings)
+    assert freezer.trained_in == freezer.moved_in == {0, 3}
+    assert not warnings_of(tmp_path)
+
+
+@pytest.mark.parametrize("unfreezes", [False, True])
+def test_a_frozen_layer_stays_under_a_training_function(unfreezes, tmp_path):
+    def local(model, batches, context):
+        assert model[0].weight.requires_grad == (context.round not in (1, 2))
+        if unfreezes:
+            model.requires_grad_()
+        own_loop(model, batches, context)
+
+    freezer = Freezer({1, 2})
+    train(freezer, tmp_path, DECAY, local=local)
+    assert freezer.trained_in == freezer.moved_in == {0, 3}
+    assert not warnings_of(tmp_path)
+
+
+def test_the_background_thread_follows_the_freezing(tmp_path):
+    freezer = Freezer({0, 1})
+    train(freezer, tmp_path, "rounds=6", "exchange.overlap=true")
+    assert freezer.trained_in == freezer.moved_in == {4, 5}
+
+
+@pytest.mark.parametrize("on_all_ranks", [True, False])
+def test_a_codec_moves_no_layer_that_all_ranks_have_frozen(on_all_ranks, tmp_path):
+    def run(transport):
+        freezer = Freezer({1, 2})
+        config = hpc_fl.make_config(SETTINGS | {"training": TRAINING}, ["exchange.codec=onebit"])
+        callbacks = [freezer] if on_all_ranks or transport.rank == 0 else []
+        result = hpc_fl.train(
+            config, model=freezer.build, callbacks=callbacks, run_dir=tmp_path, transport=transport
+        )
+        return freezer.moved_in, result.model[0].weight
+
+    (moved_in, weight), (_, other_weight) = run_ranks(2, run)
+    assert moved_in == ({0, 3} if on_all_ranks else {0, 1, 2, 3})
+    assert torch.equal(weight, other_weight)
+
+
+@pytest.mark.parametrize("method", ["layers", "vmap", "one by one"])
+def test_a_frozen_layer_takes_nothing_of_a_samples_clipping_norm(method):
+    model = FlatModel(Freezer(()).build())
+    gradients = PerSampleGradients(model, LOSSES["cross_entropy"])
+    gradients._layerwise_works = method == "layers"
+    gradients._vmap_works = method == "vmap"
+    model.module[0].requires_grad_(False)
+    ((rows, _),) = gradients(torch.randn(5, 6), torch.arange(5) % 3)
+    assert not rows[:, : 7 * 16].any()
+    assert rows[:, 7 * 16 :].any()
+
+
+@pytest.mark.parametrize(
+    ("settings", "local"), [([], None), (["training.executor=vmap"], None), ([DP], None), ([], own_loop)]
+)
+def test_unfreezing_a_layer_that_was_built_frozen_warns_once(settings, local, tmp_path):
+    train(Freezer({0}, built_frozen=True), tmp_path, *settings, local=local)
+    (warning,) = warnings_of(tmp_path)
+    assert "0.weight" in warning
+    assert "before_round" in warning
+
+
+def test_a_training_function_that_unfreezes_such_a_layer_is_told_how(tmp_path):
+    def unfreeze(model, batches, context):
+        own_loop(model, batches, context)
+        model.requires_grad_()
+
+    def unfreeze_and_train(model, batches, context):
+        own_loop(model.requires_grad_(), batches, context)
+
+    train(Freezer(range(4), built_frozen=True), tmp_path / "a", local=unfreeze)
+    assert len(warnings_of(tmp_path / "a")) == 1
+    with pytest.raises(ModelError, match="requires_grad=True"):
+        train(Freezer(range(4), built_frozen=True), tmp_path / "b", local=unfreeze_and_train)
+
+
+@pytest.mark.parametrize(("built_frozen", "frozen_in"), [(False, {0, 1, 2}), (False, {1}), (True, {0})])
+def test_a_run_that_freezes_and_unfreezes_resumes_exactly(built_frozen, frozen_in, tmp_path):
+    whole = train(Freezer(frozen_in, built_frozen), tmp_path / "whole", DECAY)
+    train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, "rounds=2")
+    resumed = train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, resume=True)
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+
+
+def test_an_elastic_run_continues_with_the_layers_that_were_built_trainable():
+    kept = KeptModule()
+    built = SimpleNamespace(module=Freezer((), built_frozen=True).build())
+    kept.get(0, lambda: built)
+    built.module[0].requires_grad_(True)
+    built.module[2].requires_grad_(False)
+    module = kept.get(0, lambda: built).module
+    assert [parameter.requires_grad for parameter in module.parameters()] == [False, False, True, True]
+
+
+def test_a_trial_that_fails_leaves_frozen_layers_frozen():
+    model = Freezer((), built_frozen=True).build()
+    with pytest.raises(RuntimeError):
+        hidden_matrices(model, torch.zeros(2, 5))
+    assert not model[0].weight.requires_grad
