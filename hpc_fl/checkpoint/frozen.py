@@ -26,6 +26,8 @@ FROZEN: Final = "frozen"
 Its ``file`` names the shared file, or is None if the run keeps none. Its ``tied`` maps further ``state_dict``
 keys of a tied tensor to the one key under which that file has the tensor.
 """
+PACKED: Final = "packed"
+"""The key, in a checkpoint's metadata, that lists the frozen weights which safetensors cannot hold."""
 
 
 def write_frozen(root: Path, name: str, tensors: Mapping[str, Tensor]) -> None:

@@ -33,6 +33,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.errors import CheckpointError, few
 
@@ -67,7 +68,7 @@ class ModelIdentity:
     def of(cls, model: FlatModel, party: Transport | None) -> Self:
         """Describe a model, which reads its frozen weights once. All ranks of ``party`` must call this."""
         # A meta tensor has no values on this rank, and a non-persistent buffer is no part of the weights.
-        saved = model.state_dict().keys()
+        saved = model.module.state_dict().keys()
         buffers = dict(model.module.named_buffers())
         plain_saved = set(map(_plain, saved))
         frozen = {
@@ -273,15 +274,16 @@ def _value_differences(stored: Mapping[str, Digest], now: Mapping[str, Digest]) 
 
 def _digest(tensor: Tensor, *, is_buffer: bool) -> Digest:
     """Summarise a tensor. A buffer gets a tolerance, since machines round a table of sines differently."""
-    if is_buffer and tensor.is_floating_point():
+    if is_buffer and tensor.is_floating_point() and not is_packed(tensor):
         # A mask may hold infinities. The weights make the second sum depend on the order of the values.
         values = materialize(tensor).detach().cpu().double().flatten()
         values = values.nan_to_num(nan=0.0, posinf=1.0, neginf=-1.0)
         weights = torch.linspace(0, 1, len(values), dtype=torch.float64, device="cpu")
         return [float(values.abs().sum()), float(values @ weights)]
     checksum = 0
-    for chunk in byte_chunks(tensor):
-        checksum = zlib.crc32(chunk, checksum)
+    for inner in inner_tensors(tensor):
+        for chunk in byte_chunks(inner):
+            checksum = zlib.crc32(chunk, checksum)
     return checksum
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from hpc_fl.checkpoint import layout
 from hpc_fl.checkpoint.best_round import describe_better_round
 from hpc_fl.checkpoint.files import DamagedError, tensor_chunks
-from hpc_fl.checkpoint.frozen import FROZEN, frozen_file, open_frozen
+from hpc_fl.checkpoint.frozen import FROZEN, PACKED, frozen_file, open_frozen
 from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
 from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
@@ -116,10 +116,10 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
 
 
 def lacks_frozen_weights(folder: Path) -> bool:
-    """Return whether a checkpoint was written with ``checkpoint.frozen=false``, and has left weights out."""
+    """Return whether a checkpoint has left weights out: packed ones, or under ``checkpoint.frozen=false``."""
     with _reading(folder):
         meta = read_manifest(folder).meta
-    return FROZEN in meta and frozen_file(folder, meta) is None
+    return PACKED in meta or (FROZEN in meta and frozen_file(folder, meta) is None)
 
 
 @contextmanager

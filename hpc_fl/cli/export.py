@@ -89,7 +89,8 @@ def export(
 
     if lacks_frozen_weights(checkpoint):
         typer.echo(
-            f"note: {written} has no frozen weights (checkpoint.frozen=false). Load it into your own model "
+            f"note: {written} lacks frozen weights (checkpoint.frozen=false, or quantised ones that "
+            "safetensors cannot hold). Load it into your own model "
             "with strict=False.",
             err=True,
         )

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hpc_fl.core.packed import inner_tensors
 from hpc_fl.errors import ModelError
 
 LARGE_BUFFER: Final = 1 << 16
@@ -154,7 +155,9 @@ def checksum(tensor: Tensor, previous: int = 0) -> int:
 
     The saved states of ``FedAvg`` and ``DiLoCo`` hold such values, so the formula must not change.
     """
-    return zlib.crc32(as_bytes(tensor).cpu().numpy().data, previous)
+    for inner in inner_tensors(tensor):
+        previous = zlib.crc32(as_bytes(inner).cpu().numpy().data, previous)
+    return previous
 
 
 def as_bytes(tensor: Tensor) -> Tensor:

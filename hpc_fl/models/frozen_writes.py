@@ -16,6 +16,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.slots import ModelShare, Slot, as_bytes
 from hpc_fl.models.preserve import digest_in_place, preserved_buffers
@@ -174,4 +175,8 @@ class FrozenWatch:
             lines = values.view(-1, gcd(len(values), _CACHE_LINE))[round_ % step :: step]
             return lines.to("cpu", non_blocking=part.is_cuda, copy=True)
 
-        return [list(map(sample, parts_of(slot.tensor))) for slot in self._slots]
+        samples = []
+        for slot in self._slots:
+            parts = [inner for part in parts_of(slot.tensor) for inner in inner_tensors(part)]
+            samples.append(list(map(sample, parts)))
+        return samples

@@ -30,6 +30,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.models.preserve import digest
 
@@ -50,7 +51,9 @@ class ObjectState:
     """A record of the Python objects in a module, to which :meth:`restore` returns them."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._registered = set(map(id, named_tensors(module).values()))
+        self._registered: set[int] = set()
+        for tensor in named_tensors(module).values():
+            self._registered.update(map(id, (tensor, *inner_tensors(tensor))))
         self._undo: list[Callable[[], object]] = []
         self._opaque: list[tuple[object, object]] = []
         seen: dict[int, object] = {}  # It keeps the objects alive, so that no address is used twice.

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.slots import as_bytes, checksum, named_tensors
 from hpc_fl.models.deferred import DeferredTensor, materialize
 
@@ -51,7 +52,7 @@ def _restore_buffers(
         if modified and isinstance(saved, DeferredTensor):
             buffer.data = saved
         elif modified:
-            buffer.detach().copy_(saved)
+            _copy_back(buffer, saved)
         owner, _, key = name.rpartition(".")
         module.get_submodule(owner)._buffers[key] = buffer
 
@@ -71,7 +72,7 @@ def digest(tensor: Tensor) -> Digest:
     """Summarise a tensor's values. Unlike its version counter, this shows writes through ``.data`` too."""
     crc = 0
     if _has_values(tensor):
-        for part in parts_of(tensor):
+        for part in _plain_parts(tensor):
             crc = checksum(_bytes_on_host(part), crc)
     return tuple(tensor.shape), tensor.dtype, crc
 
@@ -80,10 +81,14 @@ def digest_in_place(tensor: Tensor) -> Digest:
     """Like :func:`digest`, but sum a GPU's tensor there, since a frozen base takes seconds to download."""
     if not _has_values(tensor) or tensor.layout != torch.strided or tensor.is_quantized:
         return digest(tensor)
-    parts = parts_of(tensor)
+    parts = _plain_parts(tensor)
     if not all(part.is_cuda for part in parts):
         return digest(tensor)
     return tuple(tensor.shape), tensor.dtype, hash(tuple(map(_weighted_sum, parts)))
+
+
+def _plain_parts(tensor: Tensor) -> list[Tensor]:
+    return inner_tensors(tensor) if is_packed(tensor) else parts_of(tensor)
 
 
 def _weighted_sum(tensor: Tensor) -> int:
@@ -156,7 +161,7 @@ class ModuleState:
                 continue
             if memory is not None:  # An assignment to .data may have made the tensor a view of its inputs.
                 tensor.data = memory
-            tensor.data.copy_(materialize(saved))
+            _copy_back(tensor, saved)
 
         for name, tensor in self._tensors.items():
             owner, _, key = name.rpartition(".")
@@ -191,6 +196,8 @@ def _has_values(tensor: Tensor) -> bool:
 
 
 def _bytes_on_host(tensor: Tensor) -> Tensor:
+    if is_packed(tensor):
+        return torch.cat([_bytes_on_host(inner) for inner in inner_tensors(tensor)])
     tensor = materialize(tensor).cpu()
     if tensor.layout != torch.strided:
         tensor = tensor.to_sparse().coalesce().values()
@@ -200,7 +207,20 @@ def _bytes_on_host(tensor: Tensor) -> Tensor:
 def _snapshot(buffer: Tensor) -> Tensor:
     if isinstance(buffer, DeferredTensor):
         return deepcopy(buffer.detach())
+    if is_packed(buffer):
+        return _bytes_on_host(buffer)
     return buffer.detach().to("cpu", copy=True)
+
+
+def _copy_back(tensor: Tensor, saved: Tensor) -> None:
+    """Give a tensor the values of its :func:`_snapshot`."""
+    if not is_packed(tensor):
+        tensor.data.copy_(materialize(saved))
+        return
+    start = 0
+    for inner in inner_tensors(tensor):
+        inner.data.copy_(saved[start : start + inner.nbytes].clone().view(inner.dtype).view(inner.shape))
+        start += inner.nbytes
 
 
 def _equal(tensor: Tensor, saved: Tensor) -> bool:
@@ -209,4 +229,5 @@ def _equal(tensor: Tensor, saved: Tensor) -> bool:
     ]
     if len(values) == 2 and values[0] == values[1]:
         return True
-    return tensor.shape == saved.shape and torch.equal(_bytes_on_host(tensor), _bytes_on_host(saved))
+    has_shape = is_packed(tensor) or tensor.shape == saved.shape
+    return has_shape and torch.equal(_bytes_on_host(tensor), _bytes_on_host(saved))

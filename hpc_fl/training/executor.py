@@ -22,6 +22,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.rounding import Rounding
 
 Received: TypeAlias = Tensor | Sequence[Tensor]
 """The parameters (n,) that parties start from: one tensor for all, or one for each party."""
@@ -136,6 +137,8 @@ class LocalBuffers:
         """Under ``training.local``, each party's packed ``context.state``."""
         self.function_metrics: dict[int, dict[str, float]] = {}
         """Under ``training.local``, the metrics of each party that has trained since the last record."""
+        self.function_rounding = Rounding()
+        """Under ``training.local``, what 16-bit weights have kept of the function's steps."""
         self.function_unfrozen: set[str] = set()
         """Under ``training.local``, the parameters that were built frozen and the function has unfrozen."""
         self.secure_sum: Callable[[Tensor, Sequence[int]], None] | None = None

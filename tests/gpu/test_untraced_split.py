@@ -11,6 +11,7 @@ import torch
 import yaml
 from laws import batch_runs, framework_clients
 from laws.batch_runs import weights
+from support.packed_weights import network
 from torch import nn
 from torch.nn import functional
 from torch.overrides import _get_current_function_mode_stack
@@ -498,6 +499,13 @@ def test_a_function_may_cast_the_model(tmp_path):
     assert received == received[:1] * 4
     whole = with_functions(tmp_path / "whole", model, local=local)
     torch.testing.assert_close(weights(split), weights(whole))
+
+
+@pytest.mark.parametrize("parallel", [{}, {"stages": 2}])
+def test_a_packed_base_trains_as_its_floats_do(parallel, tmp_path):
+    model = partial(network, inputs=5, classes=3)
+    expected = train(tmp_path / "floats", partial(model, packed=False))
+    assert train(tmp_path / "packed", model, parallel).loss == pytest.approx(expected.loss)
 
 
 def test_a_partys_state_returns_to_the_gpus_that_held_it(tmp_path):

@@ -138,7 +138,7 @@ LOCAL_FUNCTION: Final = Protection(
     | o.CLIPPING | o.SUMMED_COMPRESSION | o.EXACT | o.REDUCTIONS | o.OWN_ELEMENTS | o.MIXING
     | o.BOUNDING_RULES | o.MAJORITY_RULES | o.LOCAL_ATTACKS | o.UPDATE_ATTACKS
     | choices("cohort", "clustered power_of_choice") | choices("pace", "asynchronous ssp")
-    | keys("training", "stragglers personal") | keys("comm", "servers balance")
+    | keys("training", "stragglers personal autocast") | keys("comm", "servers balance")
     | {"strategy=custom", "cohort.late", "exchange.overlap", "simulate", "stop", "student", "data.online"}
     | {"evaluate.holdout", "privacy.epsilon", "parallel.stages", o.NOISE, o.SECURE},
     {"training.keep_optimizer": "the function keeps its optimiser's state_dict in context.state"},

@@ -3,9 +3,10 @@
 from typing import Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpc_fl.core.flat.model import FlatModel
+from hpc_fl.core.packed import is_packed
 from hpc_fl.core.slots import named_tensors, replace_tensors
 
 _DTYPES: Final = (torch.float16, torch.bfloat16, torch.float32)
@@ -41,7 +42,7 @@ class UncastTensors:
             if name in trained:
                 if is_cast:
                     _take_trained(tensor, memory, trained[name].of(model.values))
-            elif name in frozen:
+            elif name in frozen or isinstance(tensor, nn.Parameter):
                 if tensor.data_ptr() != memory.data_ptr() and _is_cast_of(tensor, memory):
                     tensor.data = memory
             elif is_cast:
@@ -51,7 +52,8 @@ class UncastTensors:
 
 
 def _is_castable(tensor: Tensor) -> bool:
-    return tensor.is_floating_point() and tensor.layout == torch.strided and not tensor.is_meta
+    is_plain = tensor.layout == torch.strided and not tensor.is_meta and not is_packed(tensor)
+    return is_plain and tensor.is_floating_point()
 
 
 def _take_trained(parameter: Tensor, memory: Tensor, values: Tensor) -> None:

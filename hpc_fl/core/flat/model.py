@@ -18,6 +18,7 @@ from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, logits_of
 from hpc_fl.core.input_gradients import GRADIENT_ADVICE, lacks_gradients
 from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor, parts_of
 from hpc_fl.core.multidevice.forward import DeviceDispatcher
+from hpc_fl.core.packed import is_packed, packed_keys
 from hpc_fl.core.slots import (
     ConstantBuffer,
     ModelShare,
@@ -242,9 +243,14 @@ class FlatModel:
                 raise ModelError(f"the model's forward {GRADIENT_ADVICE}") from error
             raise
 
-    def casting(self) -> AbstractContextManager[object]:
-        """Return a ``torch.autocast`` context for the ``autocast`` dtype, or a no-op if it is None."""
-        return nullcontext() if self.autocast is None else torch.autocast(self.device.type, self.autocast)
+    def casting(self, *, cache: bool | None = None) -> AbstractContextManager[object]:
+        """Return a ``torch.autocast`` context for the ``autocast`` dtype, or a no-op if it is None.
+
+        A block that changes weights needs ``cache=False``, or it would compute with the old ones.
+        """
+        if self.autocast is None:
+            return nullcontext()
+        return torch.autocast(self.device.type, self.autocast, cache_enabled=cache)
 
     def twin(self) -> FlatModel:
         """Return an independent FlatModel of a deep copy of the module, with the same options."""
@@ -429,7 +435,7 @@ class FlatModel:
         return self.segments[len(self.shared_segments) :]
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
+        """Return the tensors of the module's ``state_dict()``, as :func:`tensors_of` does."""
         return tensors_of(self.module)
 
     @torch.no_grad()
@@ -451,7 +457,7 @@ class FlatModel:
             tensor.grad = None
             if len(self.devices) > 1 and any(part.is_cuda for part in parts_of(tensor)):
                 moved[name] = tensor.detach().cpu()
-            elif not tensor.is_meta and any(
+            elif not (tensor.is_meta or is_packed(tensor)) and any(
                 tensor.untyped_storage().data_ptr() in addresses for addresses in flat_addresses
             ):
                 tensor.data = tensor.data.clone()
@@ -483,8 +489,11 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
 
 
 def tensors_of(module: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
+    """Return the tensors of the module's ``state_dict()`` that a file can hold: all but the packed ones."""
     tensors = {name: value for name, value in module.state_dict().items() if isinstance(value, Tensor)}
+    if any(map(is_packed, tensors.values())):
+        for key in packed_keys(module):
+            del tensors[key]
     for name, parameter in module.named_parameters(remove_duplicate=False):
         # safetensors has no complex128, and the trained values are pairs of float32 in any case.
         if parameter.dtype == torch.complex128 and parameter.requires_grad and name in tensors:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from hashlib import blake2b
 from math import ceil
 
@@ -90,18 +91,27 @@ def make_loop_callbacks(
     yield InitialScores(rounds.initial_scores)
     if config.training.local is not None:
         among = None if keeps_metrics_private(config) else transport
-        yield FunctionMetrics(rounds.buffers.function_metrics, parties.sizes, among)
+        returned = rounds.buffers.function_metrics
+        rounding = rounds.buffers.function_rounding
+        yield FunctionMetrics(returned, parties.sizes, among, rounding, rounds.warnings.append)
     if config.data.online is not None:
         yield OnlineData(online, online.resumed, rounds.renew)
     if (limit := config.max_failed_rounds) is not None:
         if config.keeps_pace != "synchronous":  # Give every party that many attempts.
             limit *= ceil(config.parties / rounds.cohort.expected())
         # A private run says nothing about its samples.
-        yield FailedRoundLimit(limit, store=None if parties.private else parties.store)
+        store = None if parties.private else parties.store
+        yield FailedRoundLimit(limit, store=store, uses_float16=partial(_uses_float16, rounds))
     if config.comm.balance and shared_folder:
         yield LoadBalancing(
             transport, parties.sizes, parties.placement, config.comm.servers, training_seconds
         )
+
+
+def _uses_float16(rounds: Rounds) -> bool:
+    """Return whether the model has float16 weights, or a local training function has cast them to that."""
+    dtypes = {parameter.dtype for parameter in rounds.model.module.parameters()}
+    return torch.float16 in dtypes | rounds.buffers.function_rounding.dtypes
 
 
 def make_pruning(section: Prune, model: FlatModel, *, stale_starts: bool) -> Pruning:

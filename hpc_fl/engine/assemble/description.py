@@ -16,6 +16,7 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.modes import Mode
+from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle, top_k_notices
@@ -25,6 +26,7 @@ from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.rundir import NAMED_PARTIES
+from hpc_fl.errors import few
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.traced.split import host_memory_warning
@@ -32,6 +34,7 @@ from hpc_fl.strategies import Strategy
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
+from hpc_fl.training.rounding import FLOAT32_ADVICE, SIXTEEN_BITS
 
 
 def describe_run(context: RunContext) -> dict[str, str]:
@@ -112,12 +115,7 @@ def run_notices(context: RunContext) -> Iterator[str]:
     config = context.config
     parties = context.parties
     yield from parties.notes
-    if not context.model.plain:
-        dtypes = sorted({str(segment.dtype).removeprefix("torch.") for segment in context.model.segments})
-        yield (
-            f"the model's parameters are {' and '.join(dtypes)}: it computes in that precision, and is "
-            "updated and exchanged as float32"
-        )
+    yield from _on_weights(context)
     if held := held_norms(context.model.module):
         yield (
             f"{len(held)} frozen normalisation layers stay in evaluation mode and keep their statistics. To "
@@ -170,6 +168,34 @@ def _why_on_cpu(context: RunContext) -> str:
     if context.config.device == "cpu":
         return why_gpus_unused("device=cpu")
     return why_gpus_unused("parallel.devices" if "cpu" in (context.config.parallel.devices or ()) else "")
+
+
+def _on_weights(context: RunContext) -> Iterator[str]:
+    model = context.model
+    dtypes = {segment.dtype for segment in model.segments}
+    names = " and ".join(sorted(str(dtype).removeprefix("torch.") for dtype in dtypes))
+    if context.config.training.local is None:
+        if not model.plain:
+            yield (
+                f"the model's parameters are {names}: it computes in that precision, and is updated and "
+                "exchanged as float32"
+            )
+    elif dtypes.intersection(SIXTEEN_BITS):
+        yield (
+            f"the model's parameters are {names}: your function updates them in that precision, where small "
+            f"steps are rounded away. Only the exchange is in float32. {FLOAT32_ADVICE}"
+        )
+    elif not model.plain:
+        yield (
+            f"the model's parameters are {names}: your function updates them in that precision, and they are "
+            "exchanged as float32"
+        )
+    if packed := packed_keys(model.module):
+        yield (
+            "the run's files leave out the quantised weights that safetensors cannot hold "
+            f"({few(packed, 2)}). Resume with the same model function, and load model.safetensors into its "
+            "model with strict=False."
+        )
 
 
 def _on_convolutions(context: RunContext) -> Iterator[str]:

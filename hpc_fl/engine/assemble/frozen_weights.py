@@ -7,10 +7,11 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from hpc_fl.checkpoint.frozen import FROZEN
+from hpc_fl.checkpoint.frozen import FROZEN, PACKED
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.core.flat import tensors_of
+from hpc_fl.core.packed import packed_keys
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.models.preserve import Digest, digest_in_place
 
@@ -23,6 +24,8 @@ def frozen_keys(context: RunContext) -> dict[str, str]:
     module = context.model.module
     identity = context.identity
     keys = {key: name for key, name in first_names(module).items() if identity.is_frozen(name)}
+    for key in packed_keys(module):  # No file has these.
+        keys.pop(key, None)
     if not keys or not context.config.checkpoint.frozen:
         return keys
 
@@ -42,11 +45,13 @@ class FrozenWeights:
         stored: The keys of the shared file, which has a tied tensor once.
         tied: The stored key of each other key.
         file: The name of the shared file, or None if the run keeps none.
+        packed: The keys of the weights that no file has, because safetensors cannot hold them.
     """
 
     def __init__(self, context: RunContext, keys: Mapping[str, str]) -> None:
         self._context = context
         self._names = keys
+        self.packed = packed_keys(context.model.module)
         # In reverse order, so that the smallest key of a tied tensor wins.
         by_name = {name: key for key, name in sorted(keys.items(), reverse=True)}
         self.stored = sorted(by_name.values())
@@ -57,7 +62,12 @@ class FrozenWeights:
 
     def meta(self) -> dict[str, Any]:
         """Return the entry of a checkpoint's metadata."""
-        return {FROZEN: {"file": self.file, "tied": self.tied}} if self._names else {}
+        meta: dict[str, Any] = {}
+        if self._names:
+            meta[FROZEN] = {"file": self.file, "tied": self.tied}
+        if self.packed:
+            meta[PACKED] = self.packed
+        return meta
 
     def without(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return a ``state_dict`` without these weights. All ranks of a party must call this.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -12,6 +12,7 @@ from typing import Any, Final
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
+from hpc_fl.training.rounding import FLOAT32_ADVICE
 
 _CHECKED_PARTIES: Final = 8
 _CHECKED_BATCHES: Final = 256
@@ -27,6 +28,7 @@ class FailedRoundLimit(Callback):
 
     Attributes:
         store: The hosted parties' samples, if the error may say that they hold NaN.
+        uses_float16: Returns whether the model has been trained with float16 weights.
     """
 
     may_run_late = True
@@ -34,6 +36,7 @@ class FailedRoundLimit(Callback):
     limit: int
     failed: int = 0
     store: PartyStore | None = field(default=None, kw_only=True)
+    uses_float16: Callable[[], bool] = field(default=lambda: False, kw_only=True)
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         if self.failed < self.limit:  # Gossip may have run further rounds before the failure is known.
@@ -58,6 +61,8 @@ class FailedRoundLimit(Callback):
                 f"{failure} The parties' {self._part_with_nan} hold NaN. Remove or fill the missing values, "
                 "or mask them in your own loss."
             )
+        if self.uses_float16():
+            failure += f" The weights are float16, in which updates are often not finite. {FLOAT32_ADVICE}"
         return (
             f"{failure} See the warnings above. If updates are not finite, lower training.optimizer.lr or "
             "set training.clip_norm. If none arrived in time, raise cohort.within. max_failed_rounds sets "

@@ -1,7 +1,7 @@
-"""Records the means of the metrics that a local training function has returned."""
+"""Records the means of the metrics that a local training function has returned, and warns of lost steps."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import nan
 from typing import Any
@@ -11,6 +11,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
+from hpc_fl.training.rounding import FLOAT32_ADVICE, Rounding
 
 
 @dataclass(eq=False)
@@ -20,7 +21,10 @@ class FunctionMetrics(Callback):
     Attributes:
         returned: The metrics of each hosted party that has trained in the last round.
         sizes: The number of samples of every party.
-        transport: The ranks, or None if nothing of a single party may leave its rank.
+        transport: The ranks, or None if nothing of a single party may leave its rank. There is then no
+            warning either, because the weights that change depend on a party's samples.
+        rounding: What 16-bit weights have kept of the hosted parties' steps.
+        warn: Takes the warning that they have kept too little.
     """
 
     may_run_late = True
@@ -28,6 +32,9 @@ class FunctionMetrics(Callback):
     returned: dict[int, dict[str, float]]
     sizes: Int64Array
     transport: Transport | None
+    rounding: Rounding
+    warn: Callable[[str], None]
+    _has_warned: bool = False
     _entries: dict[str, Any] = field(default_factory=dict)
     # Gossip may train several rounds before it reports them. Their metrics wait here by round and party.
     _unreported: dict[int, dict[int, dict[str, float]]] = field(default_factory=dict)
@@ -53,10 +60,22 @@ class FunctionMetrics(Callback):
             terms = (
                 {name: (size * value, size) for name, value in metrics.items()} for size, metrics in counted
             )
-            rank_sums = _sums(terms)
-            total = _sums(allgather_json(self.transport, rank_sums))
+            reports = allgather_json(self.transport, (_sums(terms), self.rounding.least_share()))
+            rank_sums, shares = zip(*reports, strict=True)
+            self._warn_of_rounding(min(shares))
+            total = _sums(rank_sums)
             if total:
                 self._entries["train_metrics"] = {name: sum_ / size for name, (sum_, size) in total.items()}
+
+    def _warn_of_rounding(self, share: float) -> None:
+        if share < 0.5 and not self._has_warned:
+            self._has_warned = True
+            self.warn(
+                f"training.local: a party's first round changed only {share:.1%} of the weights in the "
+                "16-bit matrices that it trained, so most steps were probably rounded away. "
+                f"{FLOAT32_ADVICE} The function must not cast the weights either, as TRL does to a QLoRA "
+                "adapter unless bf16=False."
+            )
 
     def metrics(self) -> Mapping[str, Any]:
         return self._entries

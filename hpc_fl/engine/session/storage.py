@@ -15,6 +15,7 @@ from hpc_fl.checkpoint.rejoin import read_for_rejoin
 from hpc_fl.checkpoint.space import require_space
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FOLDERS
+from hpc_fl.core.packed import is_packed
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
@@ -68,7 +69,8 @@ def open_storage(
     # A checkpoint holds at least the flat parameters and the model file.
     checkpoint_bytes = 2 * int(context.model.share.together(torch.tensor([4 * context.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
-        frozen = sum(param.nbytes for param in context.model.module.parameters() if not param.requires_grad)
+        parameters = context.model.module.parameters()
+        frozen = sum(param.nbytes for param in parameters if not (param.requires_grad or is_packed(param)))
         is_unwritten = context.config.checkpoint.frozen and not resume
         estimate = _further_bytes(context, folder, same_folder.size)
         require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0, estimate)

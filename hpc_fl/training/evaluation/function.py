@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterator, Mapping, Sized
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
@@ -144,7 +144,8 @@ class IsolatedFunction:
         """Run the function once. Calls with another ``draw`` get other random numbers."""
         model = self._model
         seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1, draw)
-        with restored_generators(), self._isolation.party(context.device), torch.no_grad(), _autocast(model):
+        casting = model.casting(cache=False)
+        with restored_generators(), self._isolation.party(context.device), torch.no_grad(), casting:
             seed_generators(seed, model.devices)
             np.random.seed(key(seed) >> 32)  # noqa: NPY002 - it takes 32 bits
             random.seed(seed)
@@ -157,13 +158,6 @@ class IsolatedFunction:
                     f"evaluate.function: {str(error).rstrip('.')}. The function runs under torch.no_grad(). "
                     "Decorate it with @torch.enable_grad() if it differentiates."
                 ) from error
-
-
-def _autocast(model: FlatModel) -> AbstractContextManager[object]:
-    """Return the run's autocast without its cache, which would hide the function's changes to the weights."""
-    if model.autocast is None:
-        return nullcontext()
-    return torch.autocast(model.device.type, model.autocast, cache_enabled=False)
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.flat.casts import UncastTensors
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
@@ -24,6 +25,7 @@ from hpc_fl.training.executors.isolation import Isolation
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.function_state import pack_state, unpack_state
 from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.rounding import changed_share
 from hpc_fl.training.seeding import Stream
 
 
@@ -33,7 +35,8 @@ class LocalContext:
 
     Keep what must last in ``state``, which is copied to host memory when the function returns. Changes to the
     model's attributes, hooks, layers and random generators are undone then, and added buffers are removed.
-    Replacing a parameter, changing a frozen one or advancing an iterator in the model is an error.
+    A cast to another floating-point dtype is undone after the trained values are taken. Adding or replacing
+    a parameter, changing a frozen one or advancing an iterator in the model is an error.
 
     Attributes:
         round: The round, from 0.
@@ -42,6 +45,7 @@ class LocalContext:
         state: The party's own dictionary, which is checkpointed. It may hold tensors, numbers and strings,
             also in lists and dictionaries. Changes are undone if the party's update does not count.
         learning_rate: The rate of ``training.optimizer`` in this round, under ``training.schedule``.
+        name: The party's name, such as its key or its group. If the parties have none, its id as text.
     """
 
     round: int
@@ -50,6 +54,7 @@ class LocalContext:
     state: dict[Any, Any]
     learning_rate: float
     _optimizer: OptimizerSpec = field(repr=False)
+    name: str = ""
 
     def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
         """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``.
@@ -175,12 +180,13 @@ class FunctionExecutor(LoopExecutor):
         devices = tuple(dict.fromkeys([model.input_device, *model.devices]))
         state = unpack_state(buffers.function_state.get(party_id, {}), devices)
         rate = optimizer.learning_rate(feed.round_)
-        context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer)
+        name = feed.store.name_of(party_id)
+        context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer, name)
 
         try:
             with ExitStack() as opened:
                 batches = Batches(feed, party_id, self.before_step, opened, model.input_device)
-                metrics = self._call(batches, context) if len(batches) else {}
+                metrics = self._call(batches, context, received) if len(batches) else {}
             has_state = state or party_id in buffers.function_state
             # The state may hold views of the weights, which are about to be overwritten with the update.
             packed = pack_state(state, devices) if has_state else None
@@ -196,6 +202,8 @@ class FunctionExecutor(LoopExecutor):
             )
 
         update = model.values.sub_(received)
+        for segment in model.frozen_segments():  # A callback's freezing holds, whatever the function does.
+            segment.of(update).zero_()
         buffers.function_metrics[party_id] = metrics
         if packed is not None and isfinite(loss) and update.isfinite().all():
             buffers.function_state[party_id] = packed
@@ -203,27 +211,43 @@ class FunctionExecutor(LoopExecutor):
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
 
-    def _call(self, batches: Batches, context: LocalContext) -> dict[str, float]:
+    def _call(self, batches: Batches, context: LocalContext, received: Tensor) -> dict[str, float]:
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
+        uncast = UncastTensors(model)
+        requires_grad = {name: parameter.requires_grad for name, parameter in self._parameters.items()}
+        for name in self._frozen:  # No update carries these, even if a callback has unfrozen them.
+            self._parameters[name].requires_grad_(False)
         try:
-            with torch.enable_grad(), self._isolation.party(model.input_device):
+            with torch.enable_grad(), self._isolation.party(model.input_device), model.casting(cache=False):
                 metrics = _as_metrics(self._function(model.module, batches, context))
         finally:
             # Undo any freezing or unfreezing by the function, and drop its gradients.
             for name, parameter in model.module.named_parameters():
-                parameter.requires_grad_(name not in self._frozen)
+                if parameter.requires_grad and name in self._frozen:
+                    self._buffers.function_unfrozen.add(name)
+                parameter.requires_grad_(requires_grad.get(name, parameter.requires_grad))
                 parameter.grad = None
 
         after = dict(model.module.named_parameters())
         before = self._parameters
+        if after.keys() > before.keys():
+            raise ModelError(
+                f"training.local: the function has added {few(sorted(after.keys() - before.keys()), 2)} to "
+                "the model. Add what is trained in the function that builds the model, and keep a frozen "
+                "reference in a model of its own. TRL's DPOTrainer adds an adapter as its reference unless "
+                "you pass ref_model=: load the base model a second time for that, without an adapter."
+            )
         if replaced := [name for name in after | before if after.get(name) is not before.get(name)]:
             raise ModelError(
-                f"training.local: the function has replaced, added or removed {few(replaced)}. Change the "
+                f"training.local: the function has replaced or removed {few(replaced)}. Change the "
                 "values of the model's parameters in place, for example with load_state_dict."
             )
         # Lightning ends by moving the model to the CPU.
-        if {param.device for param in after.values()} - {*model.devices}:
+        has_moved = {param.device for param in after.values()} - {*model.devices}
+        dtypes = {segment.name: after[segment.name].dtype for segment in model.segments}
+        uncast.restore()
+        if has_moved:
             model.module.to(model.device)
 
         model.collect_parameters()
@@ -235,11 +259,20 @@ class FunctionExecutor(LoopExecutor):
                 "a rule in training.buffers, or use context.state. If the model's first call sets it, call "
                 "the model once in the function that builds it."
             )
+
+        rounding = self._buffers.function_rounding
+        rounding.dtypes.update(dtypes.values())
+        if context.party not in rounding.changed_shares:
+            rounding.changed_shares[context.party] = changed_share(model, received, dtypes)
         return metrics
 
     def _digests(self) -> dict[str, Digest]:
         """Summarise the frozen parameters and constant buffers, so that writes through ``.data`` show."""
-        return {name: digest_in_place(tensor) for name, tensor in self._model.frozen().items()}
+        # What counts is whether a parameter was built frozen, and not what a callback has set since.
+        buffers = self._model.frozen().items()
+        constants = {name: tensor for name, tensor in buffers if name not in self._parameters}
+        constants |= {name: self._parameters[name] for name in self._frozen}
+        return {name: digest_in_place(tensor) for name, tensor in constants.items()}
 
 
 def _as_metrics(returned: Any) -> dict[str, float]:

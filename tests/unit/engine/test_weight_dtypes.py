@@ -1,15 +1,20 @@
 """Models whose weights are cast by the user's function, have 16 bits, or are quantised."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from support.local_functions import plain
+from support.packed_weights import network
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 import hpc_fl
+from hpc_fl.checkpoint.model_file import lacks_frozen_weights
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import CheckpointError, HpcFlError, ModelError
 
 X = torch.rand(47, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0.5).long()
@@ -126,3 +131,101 @@ def test_inputs_stay_floats_if_the_first_parameter_is_quantised(tmp_path, dtype)
         return train(tmp_path / name, model, None, "training.executor=loop").loss
 
     assert loss("parameter", lambda weight: nn.Parameter(weight, False)) == loss("buffer", nn.Buffer)
+
+
+def events(folder):
+    return (folder / "events.jsonl").read_text()
+
+
+def small_steps(model, _batches, context):
+    fit(model, context.party, lr=3e-3 if context.party else 10)
+
+
+ROUNDED = "most steps were probably rounded away"
+
+
+@pytest.mark.parametrize(("ranks", "settings"), [(1, []), (2, []), (2, ["exchange.topology=ring"])])
+def test_steps_that_bfloat16_rounds_away_in_one_party_get_one_warning(tmp_path, ranks, settings):
+    train(tmp_path, partial(Net, torch.bfloat16), small_steps, *settings, ranks=ranks)
+    assert events(tmp_path).count(ROUNDED) == 1
+    assert "your function updates them in that precision" in events(tmp_path)
+    assert "updated and exchanged as float32" not in events(tmp_path)
+
+
+def test_a_cast_to_bfloat16_gets_the_warning_too(tmp_path):
+    train(tmp_path, Net, lambda model, *rest: small_steps(model.bfloat16(), *rest))
+    assert events(tmp_path).count(ROUNDED) == 1
+
+
+def test_a_private_run_does_not_say_how_many_weights_have_changed(tmp_path):
+    noise = "exchange.transforms=[{name: clip, norm: 1}, {name: noise, multiplier: 0.001}]"
+    train(tmp_path, partial(Net, torch.bfloat16), small_steps, noise, "strategy.weighting=equal")
+    assert ROUNDED not in events(tmp_path)
+    assert "training.autocast" in events(tmp_path)
+
+
+def test_embeddings_vectors_and_unchanged_matrices_do_not_count(tmp_path):
+    def model():
+        net = Net()
+        net.table = nn.Embedding(99, 9)
+        net.tied = nn.Linear(9, 99)
+        net.tied.weight = net.table.weight
+        net.unused = nn.Linear(99, 9)
+        return net.bfloat16()
+
+    @torch.no_grad()
+    def local(model, *_):
+        for changed in (model.table.weight[0], model.tied.bias[0], model.head.weight):
+            changed.add_(1)
+
+    train(tmp_path, model, local)
+    assert ROUNDED not in events(tmp_path)
+
+
+def test_autocast_computes_a_function_in_16_bits_and_keeps_its_small_steps(tmp_path):
+    outputs = []
+
+    def local(model, _batches, context):
+        outputs.append(model.head(torch.ones(5)))
+        fit(model, context.party)
+        outputs.append(model.head(torch.ones(5)))
+
+    train(tmp_path / "large", Net, local, "training.autocast=bfloat16")
+    assert outputs[0].dtype == torch.bfloat16
+    assert not torch.equal(outputs[0], outputs[1])  # autocast's cache would keep the first weights.
+    result = train(tmp_path, Net, lambda model, *_: fit(model, lr=1e-3), "training.autocast=bfloat16")
+    assert (result.model.head.weight != Net().head.weight).all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.float32])
+def test_float16_updates_that_are_not_finite_advise_float32(tmp_path, dtype):
+    def local(model, *_):
+        optimizer = torch.optim.Adam(model.half().parameters())  # Its epsilon is 0 in float16.
+        (model(X).sum() * 0).backward()
+        optimizer.step()
+
+    with pytest.raises(HpcFlError, match=r"float16.*float32.*training\.autocast"):
+        train(tmp_path, partial(Net, dtype), local, "max_failed_rounds=2")
+
+
+@pytest.mark.parametrize(
+    ("local", "ranks", "setting"),
+    [(None, 1, "seed=0"), (None, 2, "checkpoint.frozen=false"), (plain, 1, "seed=0")],
+)
+def test_a_packed_base_trains_and_resumes_as_its_floats_do(tmp_path, local, ranks, setting):
+    expected = train(tmp_path / "floats", partial(network, packed=False), local, setting)
+    folder = tmp_path / "packed"
+    train(folder, network, local, setting, "rounds=1", ranks=ranks)
+    with pytest.raises(CheckpointError, match=r"0\.weight had other values"):
+        train(folder, partial(network, seed=2), local, setting, resume=True)
+    result = train(folder, network, local, setting, resume=True, ranks=ranks)
+
+    torch.testing.assert_close(result.model(X), expected.model(X))
+    assert "safetensors cannot hold (0.weight)" in events(folder)
+    assert "0.weight" not in load_file(folder / "model.safetensors")
+    assert lacks_frozen_weights(next(folder.glob("checkpoints/*/model.safetensors")).parent)
+
+
+def test_a_change_to_a_packed_weight_is_an_error(tmp_path):
+    with pytest.raises(ModelError, match=r"has changed 0\.weight"):
+        train(tmp_path, network, lambda model, *_: model[0].weight.scale.add_(1))

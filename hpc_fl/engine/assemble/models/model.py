@@ -35,6 +35,7 @@ from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.flat.segments import real_shape
 from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, input_dtype, named_tensors
 from hpc_fl.data.batch import Batch
@@ -368,7 +369,9 @@ def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> F
     """Flatten a module on one device and give it rank 0's values. Every rank must call this."""
     _undo_trials(built.module)
     flat = built.flatten(config)
-    tensors = [flat.values, *flat.frozen().values()]
+    tensors = [flat.values]
+    for frozen in flat.frozen().values():
+        tensors += inner_tensors(frozen)
     values = _values_of_rank_zero(tensors, _digests(tensors, transport), transport)
     for tensor, value in zip(tensors, values, strict=True):
         # A value that was not sent is the tensor itself. The flat buffer has views, and must stay in place.
@@ -388,10 +391,24 @@ def initial_values(module: nn.Module, transport: Transport) -> Iterator[tuple[st
     """
     _undo_trials(module)
     named = named_tensors(module)
-    tensors = list(named.values())
+    tensors = [inner for tensor in named.values() for inner in inner_tensors(tensor)]
     digests = _digests(tensors, transport)
     drop_residents(module)  # The placed tensors need their memory.
-    return zip(named, _values_of_rank_zero(tensors, digests, transport), strict=True)
+    return _by_name(named, _values_of_rank_zero(tensors, digests, transport))
+
+
+def _by_name(
+    named: dict[str, torch.Tensor], values: Iterator[torch.Tensor]
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """Pair the names with ``values``. A packed tensor takes one value into each of its inner tensors."""
+    for name, tensor in named.items():
+        if not is_packed(tensor):
+            yield name, next(values)
+            continue
+        for inner in inner_tensors(tensor):
+            inner.data = next(values).to(inner.device)
+        yield name, tensor
+    next(values, None)  # The iterator ends by checking that the values have arrived intact.
 
 
 def _digests(tensors: Sequence[torch.Tensor], transport: Transport) -> list[bytes]:

@@ -78,6 +78,7 @@ class BackgroundTrainer:
     def begin(self) -> None:
         """Give the thread the parties' current local buffers. Call this before the thread starts."""
         self._thread_buffers.restore(self._buffers.state())
+        self._thread_buffers.function_rounding = self._buffers.function_rounding
         states = self._buffers.function_state.items()
         self._thread_buffers.function_state = {party: dict(state) for party, state in states}
 
