@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from hpc_fl.checkpoint import Snapshot
+from hpc_fl.checkpoint.best_round import describe_better_round
 from hpc_fl.checkpoint.identity import require_same_model
 from hpc_fl.checkpoint.migrations import migrate_checkpoint
 from hpc_fl.checkpoint.model_file import write_model
@@ -234,7 +235,9 @@ class Session:
         # The first site of an elastic run may have lost rank 0, and still expects the model.
         is_site = self.keeps_files and config.data.local and config.elastic.enabled
         if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
-            self.federation.checkpointer.write_model(self._folder.model)
+            notice = self.federation.checkpointer.write_model(self._folder.model)
+            if notice:
+                self._recorder.emit(Notice(notice))
         if self._trace is not None:
             write_trace(self._trace, self._folder, transport)
         step = None if self.context.stages is None else self.context.stages.last_step()
@@ -413,6 +416,8 @@ class Session:
             if self.context.world.rank == 0:
                 write_model(tensors_of(self._student.model.module), self._folder.student)
         summary |= self.federation.callbacks.summary()
+        if self.context.world.rank == 0 and (better_round := describe_better_round(self._folder.path)):
+            summary["best round"] = better_round
         if outcome.reached is not None:
             took = f"{format_seconds(outcome.elapsed)}, {format_bytes(outcome.bytes_sent)} sent"
             summary["ended"] = f"{outcome.reached}: round {outcome.rounds_done}, {took}"
@@ -445,6 +450,7 @@ class Session:
         if self.federation.barrier != "":  # It is empty unless this is gossip among several ranks.
             facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
+        monitor = self.federation.monitor if config.evaluate.monitor else None
         self._recorder.emit(
             RunStarted(
                 config.name,
@@ -457,6 +463,7 @@ class Session:
                 facts,
                 self._recovery.repeated,
                 header_of(self.context, facts),
+                None if monitor is None else (monitor.key, monitor.sign),
             )
         )
 
