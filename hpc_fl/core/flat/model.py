@@ -104,6 +104,7 @@ class FlatModel:
         # Select this rank's tensors. The personal parameters come last.
         holds = self.share.holds
         personal_tensors = personal_names(personal, module)
+        self._built_trainable = {name for name, param in module.named_parameters() if param.requires_grad}
         trained = [
             (name, param) for name, param in module.named_parameters() if param.requires_grad and holds(name)
         ]
@@ -140,8 +141,7 @@ class FlatModel:
         # The module's tensors point into this memory, so share_memory_() on `values` must not free it.
         self.values = values if isinstance(values, MultiDeviceTensor) else with_own_storage(values)
         self.device = self.input_device = self.values.device
-        present = [part for tensor in named_tensors(module).values() for part in parts_of(tensor)]
-        self.devices = tuple(dict.fromkeys(part.device for part in present if not part.is_meta))
+        self.devices = _devices_of(module)
         self.params = self.values[: self.trainable]
         self._grads: Tensor | None = None
         self._adopt(parameters | averaged)
@@ -465,9 +465,12 @@ class FlatModel:
             replace_tensors(self.module, moved)
 
     def frozen(self) -> dict[str, Tensor]:
-        """Return the frozen parameters and the constant buffers by name, without copying them."""
+        """Return the frozen parameters and the constant buffers by name, without copying them.
+
+        What counts is whether a parameter was frozen when this object was made.
+        """
         parameters = {
-            name: param for name, param in self.module.named_parameters() if not param.requires_grad
+            name: param for name, param in self.module.named_parameters() if name not in self._built_trainable
         }
         return {**parameters, **{slot.name: slot.tensor for slot in self._unchanged}}
 
@@ -482,6 +485,11 @@ class FlatModel:
                     return f"{segment.name} is not finite"
         suspects = "its loss or its local state" if self.has_local_state else "its loss"
         return f"{suspects} is not finite"
+
+
+def _devices_of(module: nn.Module) -> tuple[torch.device, ...]:
+    parts = [part for tensor in named_tensors(module).values() for part in parts_of(tensor)]
+    return tuple(dict.fromkeys(part.device for part in parts if not part.is_meta))
 
 
 def _form(tensor: Tensor) -> tuple[object, ...]:

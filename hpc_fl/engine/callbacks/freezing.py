@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 
 import numpy as np
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
@@ -34,11 +34,8 @@ class UnfrozenLayers(Callback):
     def __init__(self, model: FlatModel, by_function: set[str], warn: Callable[[str], None]) -> None:
         self._by_function = by_function
         self._warn = warn
-        trained = {segment.name for segment in model.segments}
         self._watched = {
-            name: parameter
-            for name, parameter in model.module.named_parameters()
-            if not parameter.requires_grad and name not in trained
+            name: tensor for name, tensor in model.frozen().items() if isinstance(tensor, nn.Parameter)
         }
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:

@@ -153,7 +153,7 @@ class FunctionExecutor(LoopExecutor):
         self._as_loader = as_loader
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
-        self._frozen = {name for name, param in self._parameters.items() if not param.requires_grad}
+        self._frozen = self._parameters.keys() & model.frozen().keys()
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
@@ -202,8 +202,6 @@ class FunctionExecutor(LoopExecutor):
             )
 
         update = model.values.sub_(received)
-        for segment in model.frozen_segments():  # A callback's freezing holds, whatever the function does.
-            segment.of(update).zero_()
         buffers.function_metrics[party_id] = metrics
         if packed is not None and isfinite(loss) and update.isfinite().all():
             buffers.function_state[party_id] = packed
@@ -268,11 +266,7 @@ class FunctionExecutor(LoopExecutor):
 
     def _digests(self) -> dict[str, Digest]:
         """Summarise the frozen parameters and constant buffers, so that writes through ``.data`` show."""
-        # What counts is whether a parameter was built frozen, and not what a callback has set since.
-        buffers = self._model.frozen().items()
-        constants = {name: tensor for name, tensor in buffers if name not in self._parameters}
-        constants |= {name: self._parameters[name] for name in self._frozen}
-        return {name: digest_in_place(tensor) for name, tensor in constants.items()}
+        return {name: digest_in_place(tensor) for name, tensor in self._model.frozen().items()}
 
 
 def _as_metrics(returned: Any) -> dict[str, float]:

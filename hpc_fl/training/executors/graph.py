@@ -359,7 +359,8 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
             if after is not before.get(attribute):
                 path = f"{name}.{attribute}".strip(".")
                 raise _refusal(f"the model changes its attribute {path} in each step")
-    gradients = torch.autograd.grad(mean_loss, model.parameters, materialize_grads=True)
+    pairs = zip(gradients_of(mean_loss, model.parameters), model.parameters, strict=True)
+    gradients = [torch.zeros_like(parameter) if grad is None else grad for grad, parameter in pairs]
     return torch.cat([mean_loss.detach().reshape(1), *(grad.flatten() for grad in gradients)])
 
 

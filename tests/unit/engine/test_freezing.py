@@ -93,7 +93,7 @@ def test_a_layer_stays_while_it_is_frozen(settings, tmp_path):
 
 
 @pytest.mark.parametrize("unfreezes", [False, True])
-def test_a_frozen_layer_stays_under_a_training_function(unfreezes, tmp_path):
+def test_a_frozen_layer_stays_unless_the_training_function_unfreezes_it(unfreezes, tmp_path):
     def local(model, batches, context):
         assert model[0].weight.requires_grad == (context.round not in (1, 2))
         if unfreezes:
@@ -102,7 +102,7 @@ def test_a_frozen_layer_stays_under_a_training_function(unfreezes, tmp_path):
 
     freezer = Freezer({1, 2})
     train(freezer, tmp_path, DECAY, local=local)
-    assert freezer.trained_in == freezer.moved_in == {0, 3}
+    assert freezer.trained_in == freezer.moved_in == ({0, 1, 2, 3} if unfreezes else {0, 3})
     assert not warnings_of(tmp_path)
 
 
@@ -170,6 +170,39 @@ def test_a_run_that_freezes_and_unfreezes_resumes_exactly(built_frozen, frozen_i
     train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, "rounds=2")
     resumed = train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, resume=True)
     torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+
+
+class Staged(nn.Sequential):
+    """Freezes its first layer in each call of ``train``, as detection backbones do."""
+
+    is_warming_up = True
+
+    def train(self, mode=True):
+        self[0].requires_grad_(not self.is_warming_up)
+        return super().train(mode)
+
+
+class WarmUp(Freezer):
+    def build(self):
+        self.model = Staged(*super().build())
+        return self.model
+
+    def before_round(self, round_):
+        self.round = round_
+        self.model.is_warming_up = round_ in self.frozen_in
+        self.model.train()
+
+
+@pytest.mark.parametrize(
+    ("settings", "local"),
+    [([], None), (["training.executor=vmap"], None), (["parallel.stages=2"], None), ([], own_loop)],
+)
+def test_a_layer_that_the_model_freezes_in_a_trial_trains_later(settings, local, tmp_path):
+    train(WarmUp({0}), tmp_path, "rounds=2", *settings, local=local)
+    warm_up = WarmUp({0})
+    train(warm_up, tmp_path, *settings, local=local, resume=True)
+    assert warm_up.moved_in == {2, 3}
+    assert not warnings_of(tmp_path)
 
 
 def test_an_elastic_run_continues_with_the_layers_that_were_built_trainable():

@@ -82,6 +82,8 @@ class ResumeInfo:
     """Those releases also extrapolated the tensors that bypass the codec."""
     exact_under_signs: Annotated[bool, _BeforeFormat(12)] = False
     """Those releases gave ``exchange.exact`` its default under signSGD."""
+    frozen_by_trial: Annotated[bool, _BeforeFormat(14)] = False
+    """Those releases never trained a parameter that the model had frozen during a trial pass."""
 
     @property
     def reads_as_earlier(self) -> bool:

@@ -106,6 +106,7 @@ class BuiltModule:
         changing_frozen: The frozen parameters that ``forward`` changes, in a model that is to be split.
         restore_kernels: Functions that turn on again what a model in stages is planned without: its
             compiled code, and its kernels from the Hugging Face Hub.
+        trainable: The parameters that were built trainable, which a trial pass must not leave frozen.
     """
 
     module: nn.Module
@@ -119,6 +120,13 @@ class BuiltModule:
     warnings: tuple[str, ...] = ()
     changing_frozen: frozenset[str] = frozenset()
     restore_kernels: tuple[Callable[[], None], ...] = ()
+    trainable: frozenset[str] = frozenset()
+
+    def undo_freezing(self) -> None:
+        """Unfreeze what the model's own ``train`` or ``forward`` has frozen in a trial pass."""
+        for name, parameter in self.module.named_parameters():
+            if name in self.trainable and not parameter.requires_grad:
+                parameter.requires_grad = True
 
     def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
@@ -127,6 +135,7 @@ class BuiltModule:
         cast = None if section.autocast is None else getattr(torch, section.autocast)
         changing = self.trial.changing
         call = self.trial.call
+        self.undo_freezing()
         return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices, call)
 
 
@@ -203,6 +212,7 @@ def make_module(
             module = CASTS[dtype](factory().to(device))
             fallback = None
         _check_complex_parameters(config, module)
+        trainable = frozenset(name for name, param in module.named_parameters() if param.requires_grad)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if not before.trains_all_norms:
             hold_frozen_norms(module)
@@ -215,6 +225,9 @@ def make_module(
         else:
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
+    if not before.frozen_by_trial:
+        tried = replace(tried, trainable=trainable)
+        tried.undo_freezing()
 
     # Reject what the trial has shown not to work. ``training.rest`` is set only under Muon.
     if config.calls_model and config.training.rest is not None and not tried.matrices:
