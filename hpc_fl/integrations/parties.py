@@ -75,6 +75,12 @@ class PartyTraining:
         self._mesh = self._mesh or party_mesh(self._ranks_per_party, device=device.type)
         return self._mesh.get_group("inside")
 
+    @property
+    def parties(self) -> int:
+        """The number of parties, once :meth:`connect` has been called."""
+        assert self._mesh is not None
+        return dist.get_world_size() // self._mesh.get_group("inside").size()
+
     def differ(self, *values: object) -> bool:
         """Return whether the ranks have different ``values`` (collective)."""
         return any(rank_values != values for rank_values in of_all_ranks(values))

@@ -10,6 +10,7 @@ trainer.train()
 Importing this module extends ``TrainingArguments``, so that it finds the ranks of srun and mpirun.
 """
 
+import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -88,7 +89,21 @@ def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: An
     training = PartyTraining(method, **options)
     span_all_ranks(trainer)
     _attach(trainer, PartyCallback(trainer, training))
+    if training.has_own_data and training.parties > 1:
+        _warn_of_precomputed_references(trainer.args)
     return training
+
+
+def _warn_of_precomputed_references(arguments: Any) -> None:
+    """Warn on rank 0 if TRL has divided the reference scores among the ranks as if they had one data set."""
+    if getattr(arguments, "precompute_ref_log_probs", False) and arguments.process_index == 0:
+        warnings.warn(
+            "With precompute_ref_log_probs=True, the trainer scores its data as if all ranks had the same "
+            "rows. If the parties' data differ, each trains on the reference scores of other parties' rows. "
+            "Set precompute_ref_log_probs=False.",
+            RuntimeWarning,
+            stacklevel=3,
+        )
 
 
 def _require_plain_trainer(trainer: Any, caller: str) -> None:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import sys
+import warnings
 from functools import partial
 from pathlib import Path
 
@@ -390,6 +391,18 @@ def start_with(first):
         federate(trainer, ranks_per_party=1, every=2, weight=1)
         trainer.train()
         assert torch.equal(torch.cat(trainer.model.batches), own_rows)
+        precomputed_references_of_several_parties_warn_once()
+
+
+def precomputed_references_of_several_parties_warn_once():
+    for method, ranks_per_party, is_wrong in ((FedAvg, 1, True), (FedAvg, 2, False), (DiLoCo, 1, False)):
+        trainer = make_trainer(rows(4))
+        trainer.args.precompute_ref_log_probs = True
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            federate(trainer, method, ranks_per_party=ranks_per_party, every=2)
+        count = sum("precompute_ref_log_probs=False" in str(warning.message) for warning in caught)
+        assert count == (is_wrong and dist.get_rank() == 0)
 
 
 def task_of_srun(rank, port, first):
