@@ -327,8 +327,16 @@ class From12(Migration):
         _add_missing(tree.get("training"), batches=None)
 
 
+class From13(Migration):
+    """Upgrade from format 13, whose evaluation had no batch size of its own."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("evaluate"), batch_size=None)
+
+
 STEPS: Final[tuple[type[Migration], ...]] = (
-    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12,
+    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12, From13,
 )  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""

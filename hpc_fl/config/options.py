@@ -50,7 +50,7 @@ UNRESTRICTED: Final = frozenset(
     # This only switches a correction off.
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")
-    | keys("evaluate", "every parties metrics monitor mode samples estimate codec_noise")
+    | keys("evaluate", "every parties metrics monitor mode samples estimate codec_noise batch_size")
     # compatibility/evaluation.py names what it excludes.
     | {"evaluate.function"}
     # compatibility/batches.py names what it excludes.

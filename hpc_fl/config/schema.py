@@ -41,6 +41,8 @@ class Evaluate(Section):
             the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
         codec_noise: Whether a run under rotated 1-bit measures how far the codec's noise moves the loss.
         function: The user's function that computes the scores in place of the built-in evaluation.
+        batch_size: The most samples in a batch that is scored. None takes ``training.batch_size``, or more
+            for samples in memory.
     """
 
     every: Count | None = None
@@ -53,6 +55,7 @@ class Evaluate(Section):
     estimate: bool | None = None
     codec_noise: bool = True
     function: Literal["python"] | FunctionName | None = None
+    batch_size: Count | None = None
 
 
 class CheckpointSection(Section):

@@ -68,6 +68,7 @@ _SHARED: Final = (
     | keys("pace", "name push pull bound")
     | keys("simulate", "periods law spread links attack.name attack.parties")
     | keys("evaluate", "every parties holdout metrics monitor mode samples estimate codec_noise function")
+    | {"evaluate.batch_size"}
     | keys("checkpoint", "every best seconds frozen load_frozen")
     | keys("comm", "transport servers balance move_parties")
     | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")

@@ -23,6 +23,8 @@ Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]
 
 TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 """The keys under which a dictionary holds its targets, in order of preference."""
+_SUM_TOLERANCE: Final = 0.01
+"""Probabilities that were computed in bfloat16 add up to 1 only this closely."""
 _UNDIVIDED: Final = "set parallel.microbatches=1 and training.accumulate=1"
 
 
@@ -229,6 +231,13 @@ def _of_object(collated: Any, size: int, target_key: str | None) -> Batch:
             converted = _as_targets(targets, size)
             return Batch((collated,), converted, size, name, flat_targets=converted.dim() != targets.dim())
     return Batch((collated,), targets=None, size=size, target_key="")
+
+
+def are_probabilities(targets: Tensor, dim: int) -> bool:
+    """Return whether the targets are probability distributions over several classes along ``dim``."""
+    if not targets.is_floating_point() or not targets.numel() or targets.shape[dim] < 2:
+        return False
+    return bool((targets >= 0).all() and ((targets.sum(dim) - 1).abs() < _SUM_TOLERANCE).all())
 
 
 def is_movable(value: Any) -> bool:

@@ -48,6 +48,8 @@ def layout(source: Source) -> Fingerprint:
     x, y = source.rows(np.empty(0, np.int64))
     if isinstance(source, BatchSource):  # Sizes may vary, and one sample's length may be private.
         varying = dict.fromkeys(("shape of x", "type of x", "shape of y"), ANY)
+        if source.collated_apart:
+            return varying
         return varying | {"type of y": str(y.dtype), "form of a batch": source.form()}
     return {
         "shape of x": list(source.shape),

@@ -106,6 +106,8 @@ class BatchSource(ABC):
         labels: See :class:`Source`.
         groups: See :class:`Source`.
         labels_are_targets: Whether ``labels`` are what the model learns, rather than only a partition's key.
+        soft_labels: Whether the samples have class labels, which batches hold as probabilities (n, classes).
+        collated_apart: Whether these are test samples whose batches may differ in form from training's.
         sequential: Whether the samples are a stream, which has no random access through :meth:`batch`.
         class_names: The names of the classes in the order of their numbers, if the data set declares them.
         forms: The forms in which the user's functions can get a batch, if they are known.
@@ -120,6 +122,8 @@ class BatchSource(ABC):
     one_class_per_sample = False
     flat_targets = False
     labels_are_targets = False
+    soft_labels = False
+    collated_apart = False
     sequential = False
     class_names: list[str] | None = None
     forms: Forms | None = None
@@ -152,6 +156,10 @@ class BatchSource(ABC):
     def described(self) -> str:
         """Describe a batch for an error message, with the columns that are no tensors too."""
         return self.form()
+
+    def unmixed(self) -> Self:
+        """Return the source from which these samples are scored: without MixUp, if that can be left out."""
+        return self
 
     def in_float64(self) -> Self:
         """Return a source with these samples that does not round float64 inputs to float32."""
@@ -198,6 +206,8 @@ class ArraySource:
 
     label_refusal: str | None = None
     """Why the integer targets are no classes. ``labels`` then only numbers them for a partition."""
+    soft_labels = False
+    """See :class:`BatchSource`."""
 
     def __init__(
         self,
@@ -352,6 +362,7 @@ class Dataset:
         group_names: The name of each group by its number, such as a site's, if the groups have names.
         as_in_format_8: Reads the data as runs of format 8 did, if those had other samples.
         groups_name_parties: Whether a party that is one whole group takes that group's name.
+        held_out_files: The files that were given for training, and that are held out whole for testing.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -370,6 +381,7 @@ class Dataset:
     group_names: tuple[str, ...] = field(default=(), compare=False, repr=False)
     as_in_format_8: "Callable[[], Dataset] | None" = field(default=None, compare=False, repr=False)
     groups_name_parties: bool = field(default=False, compare=False, repr=False)
+    held_out_files: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)
@@ -405,6 +417,13 @@ def has_flat_targets(source: Source) -> bool:
     if isinstance(source, ConcatSource):
         return all(map(has_flat_targets, source.parts))
     return isinstance(source, ArraySource | BatchSource) and source.flat_targets
+
+
+def has_soft_labels(source: Source) -> bool:
+    """Return whether the source's targets are probabilities that stand for its samples' class labels."""
+    if isinstance(source, ConcatSource):
+        return all(map(has_soft_labels, source.parts))
+    return isinstance(source, ArraySource | BatchSource) and source.soft_labels
 
 
 def float_label_advice(source: Source) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
+from itertools import compress
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
@@ -143,6 +144,7 @@ def text(
     held_out = np.arange(len(names)) >= len(train_documents)
     by_length = not test_documents and not grows and (train is None or split == "stratified")
     share = _HOLDOUT if holdout is None else holdout
+    held_out_files: tuple[str, ...] = ()
     if len(names) == 1 and not grows:
         corpus = _cut(corpus, share)
         names = names * 2  # Both parts of the document keep its name.
@@ -150,6 +152,8 @@ def text(
         by_length = True
     elif not test_documents:
         held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
+        if train is not None:
+            held_out_files = tuple(compress(names, held_out))
 
     train_stride = stride or length
     test_stride = length
@@ -173,7 +177,8 @@ def text(
     title = site or "text"
     titled_notes = tuple(f"{title}: {note}" for note in notes)
     dataset = Dataset(title, train_source, test_source, encoder.classes, titled_notes, provenance=provenance)
-    return replace(dataset, group_names=tuple(Path(name).stem for name in names))
+    stems = tuple(Path(name).stem for name in names)
+    return replace(dataset, group_names=stems, held_out_files=held_out_files)
 
 
 def _cut(corpus: Corpus, share: float) -> Corpus:

@@ -22,6 +22,7 @@ class Job(NamedTuple):
         party: The id of the party that asked.
         owner: How an error message names that party.
         as_loader: Whether the batch stays as a DataLoader yields it.
+        unmixed: Whether the batch is read from :meth:`BatchSource.unmixed`.
     """
 
     source: int
@@ -30,6 +31,7 @@ class Job(NamedTuple):
     party: int
     owner: str
     as_loader: bool = False
+    unmixed: bool = False
 
 
 def read_batch(source: Source, rows: Int64Array) -> Batch:
@@ -57,6 +59,8 @@ def _read_as_loader(source: Source, rows: Int64Array) -> Batch:
 
 def read_job(source: Source, job: Job) -> Batch:
     """Read a job's batch with generators that are seeded already. An error names the job's party."""
+    if job.unmixed and isinstance(source, BatchSource):
+        source = source.unmixed()
     try:
         return _read_as_loader(source, job.rows) if job.as_loader else read_batch(source, job.rows)
     except DataError as error:

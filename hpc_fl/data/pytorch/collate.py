@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.data import default_collate
@@ -15,6 +15,11 @@ from hpc_fl.data.masked import require_unmasked
 from hpc_fl.data.source import Forms, GivenPair
 from hpc_fl.errors import DataError, few
 
+_TEST_ADVICE: Final = (
+    "Test samples can have their own collate function, as from_torch(test_collate_fn=...), and their own "
+    "batch size: evaluate.batch_size=1 scores samples of unequal sizes one at a time"
+)
+
 
 class Examined(NamedTuple):
     """A first batch, and what it shows of the batches that the user's functions can get.
@@ -25,6 +30,7 @@ class Examined(NamedTuple):
         pair: How a DataLoader yields the batch, if that is a pair of tensors.
         refusal: Why the batch cannot be converted, or None.
         hides_groups: Whether ``collate_fn`` took the samples only without the column of their groups.
+        soft_labels: Whether the batch holds the samples' class labels as probabilities.
     """
 
     batch: Batch
@@ -32,6 +38,7 @@ class Examined(NamedTuple):
     pair: GivenPair | None = None
     refusal: str | None = None
     hides_groups: bool = False
+    soft_labels: bool = False
 
 
 @dataclass(frozen=True)
@@ -46,6 +53,9 @@ class Collator:
         converts: Whether batches are divided into inputs and targets.
         group_key: The column that holds the samples' groups, if any.
         hides_groups: Whether ``collate_fn`` gets the samples without that column.
+        for_tests: Whether the samples are test samples.
+        argument: The argument of ``from_torch`` that has given ``collate_fn``.
+        test_collate_fn: The user's function for test samples, if there is a separate one.
     """
 
     collate_fn: Callable[[list[Any]], Any] | None
@@ -55,6 +65,15 @@ class Collator:
     converts: bool = True
     group_key: str | None = None
     hides_groups: bool = False
+    for_tests: bool = False
+    argument: str = "collate_fn"
+    test_collate_fn: Callable[[list[Any]], Any] | None = None
+
+    def of_tests(self) -> "Collator":
+        """Return the collator for test samples."""
+        if self.test_collate_fn is None:
+            return replace(self, for_tests=True)
+        return replace(self, for_tests=True, collate_fn=self.test_collate_fn, argument="test_collate_fn")
 
     def __call__(self, samples: Any, size: int, description: str) -> Batch:
         """Collate ``size`` samples, which an error message calls ``description``."""
@@ -83,7 +102,7 @@ class Collator:
         except DataError as error:
             raise DataError(
                 f"{error}. This was without {self.group_key!r}, the column of groups, which can stay in the "
-                f"data set. With that column, collate_fn had failed too: {first_failure}"
+                f"data set. With that column, {self.argument} had failed too: {first_failure}"
             ) from error.__cause__
         return examined._replace(hides_groups=True)
 
@@ -120,16 +139,18 @@ class Collator:
                 return self.collate_fn(samples)
             return default_collate([prepare(sample) for sample in samples])
         except Exception as error:
+            advice = _columns(samples)
+            if self.for_tests:
+                advice += f". {_TEST_ADVICE}"
             if self.collate_fn is not None:
                 raise DataError(
-                    f"collate_fn failed on {description}: {describe(error)}{_columns(samples)}"
+                    f"{self.argument} failed on {description}: {describe(error)}{advice}"
                 ) from error
             if isinstance(error, DataError):
                 raise DataError(f"{description}: {error}") from None
             raise DataError(
                 f"{description} cannot be stacked ({describe(error)}). Let the data set return tensors, "
-                "and pass from_torch a collate_fn that pads if the sizes differ"
-                f"{_columns(samples)}."
+                f"and pass from_torch a collate_fn that pads if the sizes differ{advice}."
             ) from error
 
 

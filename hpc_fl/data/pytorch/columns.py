@@ -15,6 +15,13 @@ from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError, few
 
 
+class ReaderClasses(list[str]):
+    """The class names that timm's reader has. They are compared, but do not set the number of classes.
+
+    A ``class_map`` may name more classes than the model has, and stored runs record no number for such data.
+    """
+
+
 def find_labels(dataset: Any) -> Array | None:
     """Return the values (n,) of the usual attribute, column or tuple element, or None if there are none."""
     values = _find(dataset, ("targets", *TARGET_KEYS), last=True)
@@ -70,9 +77,24 @@ def class_names(dataset: Any, column: str | None) -> list[str] | None:
         features = dataset.features or {}
         feature = next((features[key] for key in (*TARGET_KEYS, column) if key in features), None)
         names = getattr(feature, "names", None)
+    elif transforms_targets(dataset):
+        return None
     else:
-        names = None if transforms_targets(dataset) else getattr(dataset, "classes", None)
-    return [str(name) for name in names] if isinstance(names, list | tuple) and names else None
+        names = getattr(dataset, "classes", None)
+    if isinstance(names, list | tuple) and names:
+        return [str(name) for name in names]
+    return _reader_classes(dataset)
+
+
+def _reader_classes(dataset: Any) -> ReaderClasses | None:
+    """Return the class names of a data set of timm, if they are numbered 0, 1, 2, ... without repeats."""
+    numbers = getattr(getattr(dataset, "reader", None), "class_to_idx", None)
+    if not isinstance(numbers, Mapping) or not all(isinstance(name, str) for name in numbers):
+        return None
+    name_of = {number: name for name, number in numbers.items()}
+    if not numbers or name_of.keys() != set(range(len(numbers))):
+        return None
+    return ReaderClasses(name_of[number] for number in range(len(numbers)))
 
 
 def same_class_names(names: Mapping[str, list[str] | None]) -> list[str] | None:
@@ -86,7 +108,9 @@ def same_class_names(names: Mapping[str, list[str] | None]) -> list[str] | None:
             if name != expected:
                 raise DataError(
                     f"label {number} means {name!r} in {owner}, but {expected!r} in {longest}. Number the "
-                    "classes alike everywhere, for example by giving every image folder the same subfolders."
+                    "classes alike everywhere, for example by giving every image folder the same subfolders. "
+                    "timm skips empty folders, so pass each of its data sets the same "
+                    "class_map={name: label}, with all classes."
                 )
     return known[longest]
 

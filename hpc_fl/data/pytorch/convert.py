@@ -33,6 +33,7 @@ from hpc_fl.data.source import (
     GivenPair,
     Int64Array,
     Source,
+    has_soft_labels,
     target_labels,
 )
 from hpc_fl.errors import DataError, few
@@ -62,11 +63,16 @@ class Conversion:
     classes: int | None
     sizes: Mapping[Any, int] | None
     loading: LoaderOptions
+    test_collate_fn: Callable[[list[Any]], Any] | None = None
 
     def result(self) -> Dataset | LocalData:
         """Return the converted data. Raise DataError if an argument cannot be used."""
-        if self.collate_fn is not None and not callable(self.collate_fn):
-            raise DataError(f"from_torch: collate_fn is a {type(self.collate_fn).__name__}, not a function")
+        for argument, function in (
+            ("collate_fn", self.collate_fn),
+            ("test_collate_fn", self.test_collate_fn),
+        ):
+            if function is not None and not callable(function):
+                raise DataError(f"from_torch: {argument} is a {type(function).__name__}, not a function")
         if self.classes is not None and not (isinstance(self.classes, Integral) and self.classes > 0):
             raise DataError(f"from_torch: classes is {self.classes!r:.60}. Pass the number of classes.")
         return self._by_party() if isinstance(self.train, Mapping) else self._single()
@@ -79,7 +85,7 @@ class Conversion:
         train = _opened(self.train, "the training set")
         test = None if self.test is None else _opened(self.test, "the test set", finite=True)
         names, (groups, test_groups) = self._groups(train, test)
-        source = self._source(train, "the training set", self.labels, groups)
+        source = self._source(train, "the training set", self._collator(), self.labels, groups)
         if source is None:
             raise DataError("the training set has no samples")
         test_source = self._test_source(test, "the test set", test_groups)
@@ -177,7 +183,9 @@ class Conversion:
             if name in sizes and not is_stream(dataset):
                 raise DataError(f"party {name}: sizes is for iterable data sets, and this one has a length")
             party_labels = self.labels if isinstance(self.labels, str) else labels.get(name)
-            source = self._source(dataset, f"party {name}", party_labels, weight=sizes.get(name))
+            source = self._source(
+                dataset, f"party {name}", self._collator(), party_labels, weight=sizes.get(name)
+            )
             if source is None:
                 raise DataError(f"party {name} has no training samples. Leave it out.")
             test_set = None if test.get(name) is None else _opened(test[name], test_name, finite=True)
@@ -204,18 +212,19 @@ class Conversion:
         if dataset is None:
             return None
         has_column = isinstance(self.labels, str) and columns.find_column(dataset, self.labels) is not None
-        return self._source(dataset, name, self.labels if has_column else None, groups)
+        labels = self.labels if has_column else None
+        return self._source(dataset, name, self._collator().of_tests(), labels, groups)
 
     def _source(
         self,
         dataset: Any,
         name: str,
+        collate: Collator,
         labels: Any,
         groups: Int64Array | None = None,
         weight: int | None = None,
     ) -> Source | None:
         """Return the source of one data set, or None if it has no samples."""
-        collate = self._collator()
         if is_stream(dataset):
             if self.loading.on_demand is False:
                 raise DataError(f"{name}: on_demand=False cannot keep an iterable data set in memory")
@@ -230,7 +239,7 @@ class Conversion:
             values = columns.resolve(dataset, labels, "labels", name)
         with about(name):
             # A plain TensorDataset is served from its tensors, without collating.
-            as_arrays = self.collate_fn is None and labels is None and not self.loading.on_demand
+            as_arrays = collate.collate_fn is None and labels is None and not self.loading.on_demand
             if as_arrays and (pair := _tensor_pair(dataset)) is not None:
                 x, y = (part.detach().cpu().numpy() for part in pair)
                 return ArraySource(x, y, groups, given=GivenPair())
@@ -242,13 +251,16 @@ class Conversion:
             return source
         probe({name: source}, for_workers=False)
         with about(name):
-            return _in_memory(source, collated=self.collate_fn is not None)
+            return _in_memory(source, collated=collate.collate_fn is not None)
 
     def _collator(self) -> Collator:
         target_key = self.labels if isinstance(self.labels, str) else None
         # A column that may also hold the targets must reach the batch.
         is_only_groups = isinstance(self.groups, str) and self.groups not in (*TARGET_KEYS, target_key)
-        return Collator(self.collate_fn, target_key, group_key=self.groups if is_only_groups else None)
+        group_key = self.groups if is_only_groups else None
+        return Collator(
+            self.collate_fn, target_key, group_key=group_key, test_collate_fn=self.test_collate_fn
+        )
 
     def _classes(
         self, train: Mapping[str, Source], test: Mapping[str, Source | None]
@@ -257,13 +269,17 @@ class Conversion:
         tested = {name: source for name, source in test.items() if source is not None}
         sources = {**train, **tested}
         probe(sources, for_workers=self.loading.workers > 0)
-        names = columns.same_class_names(
-            {name: getattr(source, "class_names", None) for name, source in sources.items()}
-        )
+        declared = {name: getattr(source, "class_names", None) for name, source in sources.items()}
+        columns.same_class_names(declared)
+        counted = [
+            names for names in declared.values() if names and not isinstance(names, columns.ReaderClasses)
+        ]
+        names = max(counted, key=len, default=None)
         labels = {name: target_labels(source) for name, source in sources.items()}
         class_counts = {name: int(values.max()) + 1 for name, values in labels.items() if values is not None}
-        integers = all(source.rows(np.empty(0, np.int64))[1].dtype.kind == "i" for source in sources.values())
-        if self.classes is not None and not integers:
+        with_floats = [source for source in sources.values() if not _has_integer_targets(source)]
+        integers = not with_floats
+        if self.classes is not None and not all(map(has_soft_labels, with_floats)):
             raise DataError(
                 f"from_torch: classes={self.classes}, but the targets are floats. Give the labels as int64, "
                 "or leave classes out for a regression."
@@ -283,6 +299,10 @@ class Conversion:
         classes = max(class_counts.values())
         in_test = max((class_counts.get(name, 0) for name in tested), default=0)
         return classes, of_inferred_classes(classes, in_test, "pass classes to from_torch")
+
+
+def _has_integer_targets(source: Source) -> bool:
+    return source.rows(np.empty(0, np.int64))[1].dtype.kind == "i"
 
 
 def _learns_classes(source: Source) -> bool:
@@ -357,6 +377,7 @@ def _in_memory(source: MapSource, *, collated: bool) -> ArraySource:
     x, y = (np.concatenate(column) for column in zip(*parts, strict=True))
     source_type = _ReadTogether if together else ArraySource
     arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups, given=source.pair)
+    arrays.soft_labels = source.soft_labels
     if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
         raise DataError(
             "on_demand=False partitions by the targets, but labels differs from them. Use groups."

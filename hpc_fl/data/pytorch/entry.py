@@ -15,6 +15,7 @@ def from_torch(
     test: Any = None,
     *,
     collate_fn: Callable[[list[Any]], Any] | None = None,
+    test_collate_fn: Callable[[list[Any]], Any] | None = None,
     labels: Any = None,
     groups: Any = None,
     classes: int | None = None,
@@ -59,7 +60,10 @@ def from_torch(
             and that only the party's rank calls.
         test: One test set for all parties, or ``{party: dataset}``, which may lack some parties. Only a site
             of a run under ``data.local`` may have none.
-        collate_fn: Makes a batch of a list of samples, as in torch's DataLoader.
+        collate_fn: Makes a batch of a list of samples, as in torch's DataLoader. If it turns class labels
+            into probabilities, as MixUp does, the task is still classification.
+        test_collate_fn: Takes the place of ``collate_fn`` for the test samples. Pass torch's
+            ``default_collate`` to score them without MixUp.
         labels: The labels by which partitions divide ``train``: the name of a column or attribute, one value
             per sample, or ``{party: values}``. By default they come from ``targets`` or a label column.
         groups: The owner of each sample for the ``natural`` partition, as a name or one value per sample.
@@ -91,4 +95,7 @@ def from_torch(
     from hpc_fl.data.pytorch.convert import Conversion
 
     loading = LoaderOptions(workers=workers, prefetch=prefetch, pin_memory=pin_memory, on_demand=on_demand)
-    return Conversion(name, train, test, collate_fn, labels, groups, classes, sizes, loading).result()
+    conversion = Conversion(
+        name, train, test, collate_fn, labels, groups, classes, sizes, loading, test_collate_fn
+    )
+    return conversion.result()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
@@ -23,6 +23,7 @@ from hpc_fl.data.pytorch.collate import Collator, Examined
 from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
 from hpc_fl.data.pytorch.generators import OwnGenerators
 from hpc_fl.data.pytorch.nesting import attributes, cached_items, held_objects
+from hpc_fl.data.pytorch.soft_labels import are_soft_labels, have_class_labels
 from hpc_fl.data.source import Array, BatchSource, GivenPair, Int64Array, check_indices
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
@@ -30,7 +31,7 @@ from hpc_fl.errors import DataError, few
 _PROBED: Final = 2
 """The number of samples that are decoded to learn the form of a batch."""
 _COMPARED: Final = 16
-"""The number of further samples whose targets are compared with labels that the user passed."""
+"""The number of further samples whose targets are compared with labels that the user passed, or are soft."""
 
 
 class _Probed(BatchSource):
@@ -50,6 +51,13 @@ class _Probed(BatchSource):
         exact._collate = replace(self._collate, float64=True, float64_targets=True)
         return exact if self._has_float64 else None
 
+    def unmixed(self) -> Self:
+        if not self.soft_labels or self._collate.test_collate_fn is None:
+            return self
+        scored = copy(self)
+        scored._collate = self._collate.of_tests()
+        return scored
+
     def collate_as_loader(self, samples: Any, description: str) -> Any:
         """Collate samples exactly as a DataLoader does. An error message calls them ``description``."""
         return self._collate.as_loader(samples, description)
@@ -58,6 +66,8 @@ class _Probed(BatchSource):
         """Note the forms of a batch. Only the run knows whether it needs the converted one."""
         self.forms = examined.forms
         self.refusal = examined.refusal
+        self.soft_labels = examined.soft_labels
+        self.collated_apart = self._collate.for_tests and self._collate.test_collate_fn is not None
         self._collate = self._collate.adapted_to(examined)
 
     def _learn(self, example: Batch, names: list[str] | None) -> None:
@@ -177,6 +187,8 @@ class MapSource(_Probed):
             and _has_targets(example, self._values[readable])
             and self._more_targets_equal(self._values, _COMPARED if self._labels_given else 0)
         )
+        if are_soft_labels(example.targets):
+            examined = examined._replace(soft_labels=self._softens_labels())
         # The pair's type may not be picklable, and only samples that are kept in memory need it.
         pair = examined.pair if self._generators is None else None
         emptied = Batch((), None, len(example)) if examined.refusal else example.map(_without_rows)
@@ -244,7 +256,28 @@ class MapSource(_Probed):
         return self.batch(indices)
 
     def example(self, count: int) -> Batch:
-        return self.peek(np.resize(self._readable, count))
+        return _example(lambda size: self.peek(np.resize(self._readable, size)), count)
+
+    def _softens_labels(self) -> bool:
+        """Return whether further samples have class labels, and no float targets but probabilities.
+
+        A few samples could deceive: other codes, such as an ordinal one, are one-hot for a single class.
+        """
+        declares_labels = self._values is not None and not self._labels_given
+        spread = np.linspace(0, self._length - 1, _COMPARED).astype(np.int64)
+        if self._values is not None:
+            spread[1] = self._values.argmax()
+        has_labels = False
+        for rows in spread.reshape(-1, _PROBED):
+            with suppress(DataError), seeded(0):  # Training reports a bad sample, along with its party.
+                samples = self.samples(rows)
+                has_labels = declares_labels or have_class_labels(samples, self._collate.target_key)
+                if not has_labels:
+                    return False
+                targets = self._collate(samples, len(rows), "samples").targets
+                if targets is not None and targets.is_floating_point() and not are_soft_labels(targets):
+                    return False
+        return has_labels
 
     def _more_targets_equal(self, labels: Array, spread: int) -> bool:
         """Compare the largest label, which sets the number of classes, and ``spread`` others with targets."""
@@ -314,7 +347,9 @@ class IterableSource(_Probed, StreamSource):
             if not self._first:
                 raise DataError("the iterable data set has no samples")
             examined = collate.examine(self._first_samples(_PROBED), _PROBED, "samples of the stream")
-            self._learn_forms(examined)
+            has_labels = have_class_labels(self._first, collate.target_key)
+            soft_labels = has_labels and are_soft_labels(examined.batch.targets)
+            self._learn_forms(examined._replace(soft_labels=soft_labels))
             self._learn(examined.batch, class_names(dataset, collate.target_key))
 
     def open(self, pass_: int) -> Iterator[Any]:
@@ -326,7 +361,7 @@ class IterableSource(_Probed, StreamSource):
         return self._collate(samples, len(samples), "samples of the stream")
 
     def example(self, count: int) -> Batch:
-        return self.collate(self._first_samples(count))
+        return _example(lambda size: self.collate(self._first_samples(size)), count)
 
     def _first_samples(self, count: int) -> list[Any]:
         # Copies, because a collate_fn may change its samples, for example by popping their labels.
@@ -376,6 +411,17 @@ def about(name: str) -> Iterator[None]:
         yield
     except DataError as error:
         raise DataError(f"{name}: {error}") from error.__cause__
+
+
+def _example(read: Callable[[int], Batch], count: int) -> Batch:
+    """Return a batch of ``count`` samples, even if ``collate_fn`` takes only pairs, as timm's Mixup does."""
+    try:
+        return read(count)
+    except DataError:
+        if count % 2:
+            with suppress(DataError):
+                return read(count + 1).narrow(0, count)
+        raise
 
 
 def _handles(datasets: list[Any]) -> set[object]:

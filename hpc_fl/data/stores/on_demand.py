@@ -47,6 +47,7 @@ class OnDemandStore(PartyStore):
     """
 
     on_demand = True
+    _unmixed = False
 
     def __init__(
         self,
@@ -93,6 +94,12 @@ class OnDemandStore(PartyStore):
         moved = copy(self)
         moved._device = torch.device(device)
         return moved
+
+    def unmixed(self) -> Self:
+        """Return a store that reads its batches from :meth:`BatchSource.unmixed`."""
+        scored = copy(self)
+        scored._unmixed = True
+        return scored
 
     def altered(self, alter: Alter) -> Self:
         """Return a store that applies ``alter`` to each batch, on the store's device."""
@@ -150,7 +157,7 @@ class OnDemandStore(PartyStore):
                 loaded, party_rows = self._locate(party)
                 owner = self._name(party)
             source_rows = rows if party_rows is None else party_rows[rows]
-            yield Job(loaded.number, source_rows, seed, party, owner, self._as_loader)
+            yield Job(loaded.number, source_rows, seed, party, owner, self._as_loader, self._unmixed)
 
     def _deliver(self, party: int, batch: Batch) -> Batch:
         """Move a batch to the store's device, keeping its targets on the host too, and alter it."""

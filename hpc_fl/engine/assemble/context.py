@@ -298,7 +298,7 @@ def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionS
         test=context.parties.test,
         store=context.parties.judged,
         device=context.model.input_device,
-        batch_size=config.training.batch_size,
+        batch_size=config.evaluate.batch_size or config.training.batch_size,
         as_loader=config.training.batches == "loader",
         scores_parties=config.evaluate.parties,
         has_made_no_call=not config.calls_model,

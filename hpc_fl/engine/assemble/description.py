@@ -25,6 +25,7 @@ from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
+from hpc_fl.engine.assemble.training.loss import loss_name
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import few
 from hpc_fl.gossip.topology import Schedule
@@ -46,6 +47,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "data": str(context.parties),
         "partition": _describe_partition(context),
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,
+        **_describe_loss(context),
         "strategy": config.strategy.name,
         "codec": _describe_codec(context),
         **({} if config.exchange.secure is None else {"aggregation": "secure"}),
@@ -83,6 +85,12 @@ def _describe_partition(context: RunContext) -> str:
     if NAMED_PARTIES in (context.parties.facts or {}):
         return "as given"
     return str(context.config.partition.name)
+
+
+def _describe_loss(context: RunContext) -> dict[str, str]:
+    if context.config.training.loss != "auto" or not context.config.calls_model:
+        return {}
+    return {"loss": loss_name(context.work.loss)}
 
 
 def _describe_split(context: RunContext) -> dict[str, str]:

@@ -77,6 +77,7 @@ class Evaluator:
         ledger: Counts the bytes that are sent.
         spread: Also score each party that has samples in ``store``, with its own model.
         fits: See :class:`Measure`.
+        batch_size: See :class:`Measure`.
         targets: A table's targets, which get further scores.
         metrics: The user's metrics, which are computed for the shared model.
         people: The person of each sample.
@@ -101,6 +102,7 @@ class Evaluator:
     _: KW_ONLY
     spread: bool
     fits: int = 1
+    batch_size: int | None = None
     targets: Sequence[Target] = ()
     metrics: UserMetrics | None = None
     people: RunPeople = field(default_factory=RunPeople)
@@ -116,7 +118,9 @@ class Evaluator:
     def __post_init__(self) -> None:
         self.transport = declare(self.transport, SCORE_SUMS)
         self.test_sample = self.test_sample or self.sample
-        self._measure = Measure(self.model, self.loss, self.transport, self.ledger, self.fits)
+        self._measure = Measure(
+            self.model, self.loss, self.transport, self.ledger, self.fits, self.batch_size
+        )
         self.pooling = Pooling(
             self._measure, self.transport, self.ledger, self.targets, self.loss.classifies, self.masking
         )

@@ -89,15 +89,23 @@ class Measure:
     """Evaluates the model in ``model.values``. The caller puts the module into evaluation mode.
 
     ``fits`` is a batch size that is known to fit into memory, such as that of training. Samples that
-    are read on demand are scored in batches of at most that size.
+    are read on demand are scored in batches of at most that size. A ``batch_size`` replaces that size, and
+    also limits the batches of samples in memory.
     """
 
     def __init__(
-        self, model: FlatModel, loss: Loss, transport: Transport, ledger: Ledger, fits: int = 1
+        self,
+        model: FlatModel,
+        loss: Loss,
+        transport: Transport,
+        ledger: Ledger,
+        fits: int = 1,
+        batch_size: int | None = None,
     ) -> None:
         self._model = model
         self._loss = loss
-        self._fits = fits
+        self._fits = batch_size or fits
+        self._batch_size = batch_size
         self._transport = transport
         self._ledger = ledger
         self._activation_bytes: int | None = None
@@ -161,7 +169,8 @@ class Measure:
         if loss.classifies and targets.numel():
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             # The terms are means over a sample's labels, so the number of labels turns them into counts.
-            sums[1:] += _accuracy_and_f1_terms(loss, outputs, targets).sum(0) * targets[0].numel()
+            labels = loss.labels_of(targets)
+            sums[1:] += _accuracy_and_f1_terms(loss, outputs, labels).sum(0) * labels[0].numel()
         if observe is not None:
             observe(outputs, targets)
 
@@ -187,11 +196,15 @@ class Measure:
 
     def outputs(self, x: Rows) -> Iterator[Tensor]:
         """Yield the model's outputs for ``x``, one batch at a time."""
-        if self._activation_bytes is None:
-            self._activation_bytes = _activation_bytes(self._model, x[:2])
-        max_batch_size = max(self._fits, BATCH_BYTES // self._activation_bytes)
+        max_batch_size = self._batch_size or self._cached_batch_size(x)
         # Split evenly, because a last batch of one sample is too small for some layers.
         yield from map(self._model, x.tensor_split(ceil_div(len(x), max_batch_size)))
+
+    def _cached_batch_size(self, x: Rows) -> int:
+        """Return the size of a batch whose activations stay in the cache, and at least ``fits``."""
+        if self._activation_bytes is None:
+            self._activation_bytes = _activation_bytes(self._model, x[:2])
+        return max(self._fits, BATCH_BYTES // self._activation_bytes)
 
     def reduce(
         self, buf: Buffer, kind: str, op: ReduceOp = "sum", message: MessageKind | None = None
@@ -315,7 +328,7 @@ def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     terms[:, 0, 0] = loss.per_sample(outputs, targets)
     terms[:, 0, 1] = 1.0 if shares is None else shares
     if loss.classifies:
-        terms[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
+        terms[:, 1:] = _accuracy_and_f1_terms(loss, outputs, loss.labels_of(targets))
     return terms
 
 

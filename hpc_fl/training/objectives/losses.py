@@ -39,6 +39,14 @@ class Loss(ABC):
     """Whether class scores are (b, C, ...), as torch's losses take them, and not (b, ..., C)."""
     scores_probabilities: bool = False
     """Whether each binary target has a probability as its output, which predicts 1 above 0.5."""
+    takes_soft_labels: bool = False
+    """Whether float targets are probabilities of classes, in the shape of the outputs."""
+
+    def labels_of(self, targets: Tensor) -> Tensor:
+        """Return the likeliest classes of soft labels, which count as the right ones, or else ``targets``."""
+        if self.takes_soft_labels and targets.is_floating_point():
+            return targets.argmax(1 if self.classes_first else -1)
+        return targets
 
     @property
     def default_score(self) -> str:
@@ -102,11 +110,18 @@ def _mean_over_positions(values: Tensor, dims: int) -> Tensor:
 
 
 class CrossEntropy(Loss):
-    """Softmax cross-entropy: logits (b, ..., C), classes in the last dimension; int64 targets (b, ...)."""
+    """Softmax cross-entropy: logits (b, ..., C), classes in the last dimension; int64 targets (b, ...).
 
-    classifies = True
+    Float targets are soft labels, in the shape of the logits.
+    """
+
+    classifies = takes_soft_labels = True
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if targets.is_floating_point():
+            if outputs.shape != targets.shape:
+                raise ValueError("soft labels need one output for each class")
+            return _mean_over_positions(-(targets * outputs.log_softmax(-1)).sum(-1), 1)
         if outputs.shape[:-1] != targets.shape:
             raise ValueError("one target for each position is expected")
         if targets.dim() == 1:  # The reshaping below shows in the step of a small model.
@@ -117,9 +132,13 @@ class CrossEntropy(Loss):
         return _mean_over_positions(losses.view(targets.shape), 1)
 
     def shares(self, targets: Tensor) -> Tensor | None:
-        return _mean_over_positions((targets != IGNORED).float(), 1) if targets.dim() > 1 else None
+        if targets.dim() == 1 or targets.is_floating_point():
+            return None
+        return _mean_over_positions((targets != IGNORED).float(), 1)
 
-    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...] | None:
+        if targets.is_floating_point():
+            return None
         if targets.dim() > weights.dim():
             # A sample has several positions. Spread the batch's total weight over those that are not
             # ignored. An ignored position gets the weight 0, and any valid label.
@@ -149,6 +168,8 @@ class ClassesFirstCrossEntropy(CrossEntropy):
     classes_first = True
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if targets.is_floating_point():
+            targets = targets.movedim(1, -1)
         return super().per_sample(outputs.movedim(1, -1), targets)
 
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
@@ -186,7 +207,7 @@ class BalancedCrossEntropy(CrossEntropy):
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return super().per_sample(outputs, targets) * self._class_weights(targets)
 
-    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...] | None:
         return super().prepare(targets, weights * self._class_weights(targets))
 
 
@@ -296,6 +317,7 @@ class CustomLoss(Loss):
         classes_first: See :class:`Loss`.
         flat_targets: Whether the function gets targets (b, 1) as (b,).
         notice: Why it gets that shape, if the user may expect the other one.
+        takes_soft_labels: See :class:`Loss`.
     """
 
     function: Callable[[Tensor, Tensor], Tensor]
@@ -303,6 +325,7 @@ class CustomLoss(Loss):
     classes_first: bool = False
     flat_targets: bool = False
     notice: str = ""
+    takes_soft_labels: bool = False
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         try:

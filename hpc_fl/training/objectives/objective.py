@@ -35,6 +35,7 @@ class OwnLoss(Loss):
         elif task is not None:
             self.standard = LOSSES[task]
         self.classifies = self.standard is not None and self.standard.classifies
+        self.takes_soft_labels = task == "cross_entropy"
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the corresponding built-in loss, for logits that no single model has produced."""
@@ -60,11 +61,11 @@ def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
     """Return the number of labels or rows over which a batch's loss is the mean."""
     if batch.targets is None or isinstance(loss, CustomLoss):
         return batch.rows
-    targets = call.predicted(batch.targets)
+    targets = call.predicted(loss.labels_of(batch.targets))
     if isinstance(loss, OwnLoss) and not call.per_label:
         return batch.rows if call.task is None else targets.numel()
     if isinstance(loss, OwnLoss | CrossEntropy):
-        return int((call.predicted(batch.host_targets()) != IGNORED).count_nonzero())
+        return int((call.predicted(loss.labels_of(batch.host_targets())) != IGNORED).count_nonzero())
     return targets.numel()
 
 
@@ -89,7 +90,7 @@ def summed_loss(call: ModelCall, loss: Loss, returned: object, batch: Batch, wei
     if isinstance(loss, OwnLoss) or batch.targets is None:
         return mean_loss(call, loss, returned, batch.targets).double() * weight
     outputs, targets = call.align(logits_of(returned), batch.targets)
-    positions = 1 if isinstance(loss, CustomLoss) else targets[0].numel()
+    positions = 1 if isinstance(loss, CustomLoss) else loss.labels_of(targets)[0].numel()
     return loss.per_sample(outputs, targets).double().sum() * positions
 
 

@@ -1,5 +1,6 @@
 """Text data for language models: every token is a target once, and sites must agree on the tokenizer."""
 
+import re
 import sys
 from math import log
 from pathlib import Path
@@ -255,3 +256,21 @@ def test_overlapping_windows_are_cut_on_demand_with_the_same_result(
     assert max(sizes) <= 16
     assert torch.equal(batch_runs.weights(found), batch_runs.weights(expanded))
     assert (found.loss, found.accuracy) == (expanded.loss, expanded.accuracy)
+
+
+def test_a_site_whose_file_is_held_out_is_named_with_advice_that_works(tmp_path: Path) -> None:
+    sites = write(tmp_path / "sites", bern="b" * 40, oslo="o" * 20, rome="r" * 40)
+
+    def notes(parties: int, partition: str = "natural", **more: str) -> list[str]:
+        data = {"name": "text", "train": sites, "length": 8, **more}
+        settings = config(parties=parties, partition=partition, data=data, model=MODEL)
+        session = Session(settings, solo(), run_dir=tmp_path / f"{partition}{parties}")
+        return [note for note in session.parties.notes if "warning" in note]
+
+    advice = r"oslo\.txt.* data\.test, and set parties=3"
+    with pytest.raises(DataError, match=advice):
+        notes(3)
+    (warning,) = notes(2)
+    assert re.search(advice, warning)
+    assert not notes(3, test=write(tmp_path / "test", all="t" * 20))
+    assert not any("holds out" in note for note in notes(2, "shuffle"))

@@ -1,5 +1,7 @@
 """Map-style torch data sets: their labels, partitions, parties and mistakes."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -307,3 +309,23 @@ def test_hugging_face_columns_give_labels_and_groups_in_every_format(tmp_path):
         from_torch(plain.train_test_split(0.2))
     with pytest.raises(DataError, match="got DatasetDict"):
         open_session(plain.train_test_split(0.2), tmp_path / "bare")
+
+
+def timm_folder(class_to_idx):
+    """Return samples that record their classes as timm's ImageDataset does."""
+    dataset = Points(6)
+    dataset.reader = SimpleNamespace(class_to_idx=class_to_idx)
+    return dataset
+
+
+def test_a_timm_folder_that_lacks_a_class_is_refused_with_timms_remedy():
+    complete = timm_folder({"bag": 0, "boot": 1, "coat": 2})
+    lacking = Subset(timm_folder({"boot": 0, "coat": 1}), [0, 1])
+    with pytest.raises(DataError, match=r"label 0 means 'boot' in party west, but 'bag'.*class_map="):
+        from_torch({"north": complete, "west": lacking}, complete)
+
+
+@pytest.mark.parametrize("class_map", [{"coat": 2, "bag": 0, "boot": 1}, {"coat": 2}, {"sack": 0, "bag": 0}])
+def test_timms_class_maps_are_accepted_and_leave_the_number_of_classes_to_the_labels(class_map):
+    test = timm_folder({"bag": 0, "boot": 1, "coat": 2, "unused": 3})
+    assert from_torch(timm_folder(class_map), test).classes == 3

@@ -24,7 +24,7 @@ from hpc_fl.data.people import RunPeople
 from hpc_fl.data.precision import find_blurred
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
-from hpc_fl.data.source import BatchSource, has_flat_targets
+from hpc_fl.data.source import BatchSource, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties, text_size, tokens_per_byte
@@ -169,7 +169,9 @@ def _example(parties: Sequence[Metadata], at_hand: Sequence[data.Source | None])
     x = np.zeros((1, *shapes["shape of x"]), shapes["type of x"])
     y = np.zeros((1, *shapes["shape of y"]), shapes["type of y"])
     flat = any(source is not None and has_flat_targets(source) for source in at_hand)
-    return data.ArraySource(x, y[:, 0] if flat else y)
+    zeros = data.ArraySource(x, y[:, 0] if flat else y)
+    zeros.soft_labels = any(source is not None and has_soft_labels(source) for source in at_hand)
+    return zeros
 
 
 def _facts(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Protocol
@@ -23,7 +23,7 @@ from hpc_fl.data.stores.streams import StreamStore
 from hpc_fl.engine.assemble.data.stores import Stores
 from hpc_fl.engine.assemble.parts import component
 from hpc_fl.engine.rounds.registry import StateRegistry
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, few
 from hpc_fl.training.seeding import Stream
 
 _MOST_NAMED: Final = 16
@@ -33,10 +33,36 @@ def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
     """Return the configured partition of the training samples, which is the same on every rank."""
     if isinstance(dataset.train, BatchSource):
         _check_partition(config.partition.name, dataset.train)
+    files = _files_as_parties(config, dataset)
+    if files is not None and files < config.parties:
+        raise DataError(
+            f"{config.parties} parties, but only {files} of the files can train: {_held_out(dataset, files)}"
+        )
     rng = np.random.Generator(np.random.Philox(key=key(config.seed, Stream.PARTITION)))
     make = component(config.partition, "partition", data.partition)
     partition: data.Partition = make(dataset.train, config.parties, rng=rng)
     return partition
+
+
+def held_out_file_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
+    """Warn if each file of text is one party, except for those that were held out."""
+    if _files_as_parties(config, dataset) == config.parties:
+        yield f"warning: each file is one party, but {_held_out(dataset, config.parties)}"
+
+
+def _files_as_parties(config: Config, dataset: data.Dataset) -> int | None:
+    """Return the number of training files if the partition goes by files and others are held out."""
+    if config.partition.name != "natural" or not dataset.held_out_files or dataset.train.groups is None:
+        return None
+    return len(np.unique(dataset.train.groups))
+
+
+def _held_out(dataset: data.Dataset, training_files: int) -> str:
+    all_files = training_files + len(dataset.held_out_files)
+    return (
+        f"the run holds out all of {few(dataset.held_out_files)} for testing, and never trains on that text. "
+        f"To train on every file, give other files as data.test, and set parties={all_files}."
+    )
 
 
 def natural_names(config: Config, dataset: data.Dataset) -> tuple[str, ...]:

@@ -32,8 +32,9 @@ from hpc_fl.data.fingerprint import (
 )
 from hpc_fl.data.local import NamedParties
 from hpc_fl.data.people import RunPeople, known_people
-from hpc_fl.data.source import Int64Array
+from hpc_fl.data.source import Int64Array, has_soft_labels
 from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
+from hpc_fl.data.stores.on_demand import OnDemandStore
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.engine.assemble.data.everyone import opens_all_parties, with_all_named, with_all_of_partition
@@ -47,6 +48,7 @@ from hpc_fl.engine.assemble.data.named_checks import (
 )
 from hpc_fl.engine.assemble.data.parties import (
     Parties,
+    held_out_file_warnings,
     make_partition,
     natural_names,
     text_size,
@@ -99,6 +101,8 @@ def make_parties(
     stores = stores or Stores(config, opened.loading, declare(transport, PARTY_METADATA), device)
     loaded = _load_parties(config, opened, transport, stores, placement, before, unset)
     require_splittable_batches(config, loaded.dataset.train)
+    if has_soft_labels(loaded.dataset.train) and isinstance(loaded.judged, OnDemandStore):
+        loaded = replace(loaded, judged=loaded.judged.unmixed())
 
     # Add the names for a gossip graph, the notes, and what differential privacy needs to know.
     names = () if before.unnamed_nodes else loaded.node_names or loaded.store.names
@@ -228,6 +232,7 @@ def _load_parties(
             *data.notes_of(opened),
             *pooling_warnings(config, opened, unset),
             *_window_warnings(config, dataset),
+            *held_out_file_warnings(config, dataset),
         ),
         tokens_per_byte([text_size(dataset.test)]),
         recipe,

@@ -15,6 +15,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.data.source import has_soft_labels
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.parts import import_function
@@ -132,6 +133,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         context.ledger,
         spread=spread,
         fits=evaluation_batch(context),
+        batch_size=context.config.evaluate.batch_size,
         metrics=metrics,
         people=parties.people,
         local=context.config.data.local,
@@ -223,6 +225,7 @@ def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
         context.ledger,
         spread=False,
         fits=evaluation_batch(context),
+        batch_size=context.config.evaluate.batch_size,
         people=parties.people,
         masking=_masking(context),
     )()
@@ -284,6 +287,15 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
         yield loss.notice
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
+    if (
+        isinstance(loss, OwnLoss)
+        and call.task in ("bce", "mse")
+        and has_soft_labels(context.parties.dataset.train)
+    ):
+        yield (
+            f"warning: the targets are soft class labels, but the model's own loss for them is {call.task}. "
+            "For a classifier, set training.loss=cross_entropy."
+        )
     if isinstance(loss, OwnLoss):
         yield from _own_loss_notices(call, loss, is_scored=context.scorer is None)
     elif call.shifted:

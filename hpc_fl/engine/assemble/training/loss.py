@@ -17,8 +17,8 @@ from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
-from hpc_fl.data.batch import Batch
-from hpc_fl.data.source import float_label_advice, has_flat_targets
+from hpc_fl.data.batch import Batch, are_probabilities
+from hpc_fl.data.source import float_label_advice, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -60,8 +60,8 @@ _NO_LABELS: Final = "For a regression, set training.loss=mse. Classes are one in
 def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None = None) -> Loss:
     """Return the configured loss.
 
-    ``auto`` is the model's own loss if it has one. Otherwise it is cross-entropy for classes, binary
-    cross-entropy for multi-label data, and the mean squared error for regression.
+    ``auto`` is the model's own loss if it has one. Otherwise it is cross-entropy for classes, also as soft
+    labels, binary cross-entropy for multi-label data, and the mean squared error for regression.
 
     Args:
         config: The configuration.
@@ -79,7 +79,7 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
         return OwnLoss(None)
     try:
         if name == "auto" and trial.call.own_loss:
-            loss: Loss = OwnLoss(trial.call.task, trial.call.classes_first)
+            loss: Loss = OwnLoss(_own_task(dataset, trial), trial.call.classes_first)
         else:
             loss = _loss_of_logits(name, dataset, trial)
         check_outputs(trial, loss, dataset)
@@ -88,9 +88,38 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
     return _for_probabilities(loss, trial)
 
 
+def loss_name(loss: Loss) -> str:
+    """Return the name of a loss that ``training.loss=auto`` may have taken, for the run's header."""
+    if isinstance(loss, OwnLoss):
+        return "the model's own"
+    if isinstance(loss, CrossEntropy):
+        return "cross_entropy"
+    return "mse" if loss is LOSSES["mse"] else "bce"
+
+
+def _own_task(dataset: data.Dataset, trial: TrialResult) -> str | None:
+    """Return the built-in loss whose notion of a prediction applies to a model with its own loss."""
+    if trial.call.task is None and has_soft_labels(dataset.train) and _has_logit_for_each_target(trial):
+        return "cross_entropy"
+    return trial.call.task
+
+
+def _has_logit_for_each_target(trial: TrialResult) -> bool:
+    return trial.targets is not None and trial.outputs.shape == trial.targets.shape
+
+
+def _soft_cross_entropy(targets: Tensor) -> Loss | None:
+    """Return the cross-entropy for float targets, or None if no dimension of theirs can hold classes."""
+    if targets.dim() == 2:
+        return LOSSES["cross_entropy"] if targets.shape[1] > 1 else None
+    if are_probabilities(targets, 1):
+        return CLASSES_FIRST
+    return LOSSES["cross_entropy"] if are_probabilities(targets, -1) else None
+
+
 def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
     """Return the loss that scores the outputs as probabilities if they are, and otherwise ``loss``."""
-    if trial.targets is None or not one_output_each(trial.outputs, trial.targets):
+    if trial.targets is None or not one_output_each(trial.outputs, loss.labels_of(trial.targets)):
         return loss
     if not isinstance(loss, CustomLoss | OwnLoss):
         return ProbabilityCrossEntropy() if loss is LOSSES["bce"] and "train" in trial.probabilities else loss
@@ -206,6 +235,15 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
             "loss, return it as {'loss': loss}."
         )
 
+    if targets.is_floating_point():
+        are_classes = has_soft_labels(dataset.train)
+        if are_classes and ":" in name and _has_logit_for_each_target(trial):
+            function = import_function(name, "training.loss")
+            return CustomLoss(function, classifies=True, takes_soft_labels=True)
+        wants_classes = name == "cross_entropy" or (name == "auto" and are_classes)
+        if wants_classes and (soft_loss := _soft_cross_entropy(targets)) is not None:
+            return soft_loss
+
     # Find the dimension that holds the classes, if any, and from it the usual loss for these outputs.
     classes_last = scores_classes(outputs, targets, -1)
     classes_first = scores_classes(outputs, targets, 1) and (trial.call.classes_first or not classes_last)
@@ -257,7 +295,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     given = f"the model gives outputs of shape {tuple(trial.outputs.shape[1:])}"
 
     # A classifier needs an output for each class. A single output is enough only for a binary loss.
-    single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
+    single = trial.targets is not None and one_output_each(trial.outputs, loss.labels_of(trial.targets))
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
         if trial.call.may_return_losses:

@@ -20,6 +20,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
+from hpc_fl.data.source import has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -58,7 +59,7 @@ def make_work(
         DataError: If a party has too few samples, or a target that the loss cannot take.
         ModelError: If the model's outputs cannot enter the loss.
     """
-    _require_same_call(trial.call, transport)
+    _require_same_call(trial.call, transport, soft_labels=has_soft_labels(parties.dataset.train))
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
     loss = make_loss(config, parties.dataset, trial)
     if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
@@ -106,10 +107,11 @@ def make_work(
     )
 
 
-def _require_same_call(call: ModelCall, transport: Transport) -> None:
+def _require_same_call(call: ModelCall, transport: Transport, *, soft_labels: bool) -> None:
     """Raise DataError if the model's loss means different things for the ranks' own data (collective)."""
     names = "own_loss", "task", "shifted", "per_label"
-    by_rank = allgather_json(declare(transport, MODEL_CALL), {name: getattr(call, name) for name in names})
+    meaning = {name: getattr(call, name) for name in names} | {"soft class labels": soft_labels}
+    by_rank = allgather_json(declare(transport, MODEL_CALL), meaning)
     if difference := disagreement({f"rank {rank}": properties for rank, properties in enumerate(by_rank)}):
         raise DataError(
             f"the model computes another loss for the batches of different ranks: {difference}. Give all "
