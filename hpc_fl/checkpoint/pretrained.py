@@ -100,6 +100,14 @@ def remove_configuration(path: Path) -> None:
             file.unlink()
 
 
+def adapter_written_at(path: Path) -> int | None:
+    """Return when the adapter in the run folder ``path`` was last written, or None if it has none."""
+    try:
+        return (path / ADAPTER / ADAPTER_CONFIG).stat().st_mtime_ns
+    except OSError:
+        return None
+
+
 def read_pretrained(checkpoint: Path) -> PretrainedFolder:
     """Read what a checkpoint stores about its model's folder.
 

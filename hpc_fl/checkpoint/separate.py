@@ -96,6 +96,7 @@ class SeparateStores:
     """
 
     def __init__(self, store: CheckpointStore, near: Transport) -> None:
+        self.root = store.root
         self._store = store
         self._near = declare(near, CHECKPOINTS)
 

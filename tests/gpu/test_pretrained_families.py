@@ -164,6 +164,8 @@ def test_a_family_trains_to_the_same_weights_whole_and_split(family, tmp_path):
     assert (weights(whole) - initial).abs().max() > 1e-3
     torch.testing.assert_close(weights(split), weights(whole))
     assert split.loss == pytest.approx(whole.loss, rel=1e-5)
+    loaded = type(split.model).from_pretrained(split.run_dir)
+    torch.testing.assert_close(loaded.state_dict(), split.model.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.slow

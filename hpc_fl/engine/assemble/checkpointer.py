@@ -13,7 +13,13 @@ from torch import Tensor, nn
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import write_model
-from hpc_fl.checkpoint.pretrained import PretrainedFolder, remove_configuration
+from hpc_fl.checkpoint.pretrained import (
+    ADAPTER,
+    ADAPTER_CONFIG,
+    PretrainedFolder,
+    adapter_written_at,
+    remove_configuration,
+)
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
 from hpc_fl.checkpoint.split.split_state import SplitState
@@ -76,6 +82,7 @@ class Checkpointer:
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
         self._is_pretrained = not assembles and is_pretrained(context.model.module)
+        self._adapter_written_at = adapter_written_at(store.root.parent)
 
     def store_frozen(self) -> None:
         """Write the frozen weights that all checkpoints share, unless the folder has them.
@@ -220,7 +227,7 @@ class Checkpointer:
     def write_model(self, path: Path) -> str:
         """Write the finished module's ``state_dict``, and beside it the files for ``from_pretrained``.
 
-        A single rank may call this. It returns a notice if a model of transformers or PEFT gets no such files.
+        A single rank may call this. The result is a notice if a pretrained model gets no such files, or "".
         """
         if self._model_file is not None:
             state = open_frozen(self._model_file.parent, self._frozen.meta()) | open_tensors(self._model_file)
@@ -231,6 +238,11 @@ class Checkpointer:
         write_model(state, path)
         if not self._is_pretrained:
             return ""
+        if adapter_written_at(path.parent) not in (None, self._adapter_written_at):
+            return (
+                f"your code has written {path.parent / ADAPTER} during the run, so from_pretrained loads "
+                "that adapter. hpc-fl export --format pretrained writes the final one."
+            )
         try:
             obstacle = self._write_pretrained(state, path.parent)
         except Exception as error:  # The trained model is on disk already.
@@ -243,8 +255,11 @@ class Checkpointer:
 
     def _write_pretrained(self, state: Mapping[str, Tensor], path: Path) -> str:
         """Complete the folder whose model file holds ``state``. Return why not, if it would load wrongly."""
+        # The configuration from an earlier end of this run must not outlast a failure.
         if not has_adapters(self.module):
-            remove_configuration(path)  # It may be that of an earlier end of this run.
+            remove_configuration(path)
+        elif self._adapter_written_at is not None:
+            (path / ADAPTER / ADAPTER_CONFIG).unlink(missing_ok=True)
         whole = tensors_of(self.module) | dict(state)
         folder = describe_pretrained(self.module, self._context.identity, whole, set(state))
         if any(key != source for key, source in folder.weights.get(MODEL, {}).items()):

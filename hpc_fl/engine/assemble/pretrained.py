@@ -90,21 +90,19 @@ def _describe_model(module: nn.Module, state: Mapping[str, Tensor], stored: set[
     keys = [key for key, value in module.state_dict().items() if isinstance(value, Tensor)]
     if missing := [key for key in keys if key not in stored]:
         return PretrainedFolder(
-            obstacle=f"the run's files leave out frozen weights ({few(missing)}). {_LOAD_BY_HAND}"
+            obstacle=f"the run's files leave out frozen weights ({few(missing, 3)}). {_LOAD_BY_HAND}"
         )
 
     config = _configuration(model)
     sources = {uncompiled_name(key): key for key in keys}
     if differing := _differences(model, config, {key: state[source] for key, source in sources.items()}):
         return PretrainedFolder(
-            obstacle=f"the model's configuration builds other layers than the model has ({few(differing)}). "
+            obstacle=f"the model has other layers than its configuration builds ({few(differing, 3)}). "
             + _LOAD_BY_HAND
         )
 
     texts = {}
-    if (
-        model._auto_class is not None
-    ):  # The model's code came with its weights, and is no part of transformers.
+    if model._auto_class is not None:  # The code of the model came with its weights.
         with TemporaryDirectory(prefix="hpc_fl-") as folder:
             import_module("transformers.dynamic_module_utils").custom_object_save(model, folder, config)
             texts = _read_texts(Path(folder))

@@ -8,7 +8,7 @@ import peft
 import pytest
 import torch
 import transformers as hf
-from laws.batch_runs import train
+from laws.batch_runs import QUIET, train
 from safetensors.torch import load_file
 from support import fork_server, jobs
 from torch import nn
@@ -91,10 +91,12 @@ class Job:
     def adapted(self, config=LORA):
         return peft.get_peft_model(self.load(), config())
 
-    def train(self, model=None, **changes):
+    def data(self):
         samples = [{key: column[row] for key, column in self.batch.items()} for row in range(12)]
-        data = hpc_fl.from_torch(samples, samples[:4])
-        return train(self.run, model or self.load, lambda _: data, parties=2, **changes).model
+        return hpc_fl.from_torch(samples, samples[:4])
+
+    def train(self, model=None, **changes):
+        return train(self.run, model or self.load, lambda _: self.data(), parties=2, **changes).model
 
     def export(self, *options):
         arguments = ["export", str(self.run), "--format", "pretrained", *map(str, options)]
@@ -149,12 +151,17 @@ def test_the_adapter_and_its_export_load_as_the_trained_model(method, tmp_path):
 @pytest.mark.parametrize("adapted", [False, True])
 @pytest.mark.parametrize(
     "changes",
-    [{"parallel": {"party_ranks": 2}}, {"exchange": {"topology": "ring"}}],
+    [
+        pytest.param({"parallel": {"party_ranks": 2, "cuts": ["lm_head"]}}, marks=pytest.mark.slow),
+        {"exchange": {"topology": "ring"}},
+    ],
     ids=["split", "gossip"],
 )
 def test_each_end_and_each_checkpoint_of_a_resumed_run_loads(adapted, changes, tmp_path):
     job = Job(tmp_path)
     folder = job.run / "adapter" if adapted else job.run
+    if adapted and "parallel" in changes:
+        changes = {"parallel": {"party_ranks": 2, "cuts": ["base_model.model.model.layers.1"]}}
     run = partial(job.train, job.adapted if adapted else None, ranks=2, resume=True, **changes)
     earlier = run(rounds=1)
     job.assert_loads(folder, earlier)
@@ -279,6 +286,35 @@ def test_a_file_of_the_users_in_the_way_stays_and_is_a_warning(name, tmp_path):
     assert name in notice
     assert json.loads((job.run / name).read_text()) == {"lr": 1}
     assert (job.run / "model.safetensors").exists()
+
+
+def test_an_adapter_that_the_users_code_saves_during_the_run_stays(tmp_path):
+    def evaluate(model, _batches, _context):
+        if not (job.run / "adapter").exists():
+            model.save_pretrained(job.run / "adapter")
+            saved.append(weights_file.read_bytes())
+        return {"loss": 1.0}
+
+    job = Job(tmp_path)
+    weights_file = job.run / "adapter" / "adapter_model.safetensors"
+    saved = []
+    config = hpc_fl.make_config({"rounds": 2, "parties": 2, "partition": "shuffle", "telemetry": QUIET})
+    run = partial(hpc_fl.train, config, model=job.adapted, dataset=job.data(), run_dir=job.run)
+    run(evaluate=evaluate)
+    assert [weights_file.read_bytes()] == saved
+    assert "your code has written" in job.notices()[0]
+    job.assert_loads(job.run / "adapter", run(evaluate=evaluate, resume=True).model)
+
+
+def test_an_adapter_of_an_earlier_end_does_not_outlast_a_failure(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    job.train(job.adapted, rounds=1)
+    monkeypatch.setattr(peft, "get_peft_model_state_dict", lambda *_, **__: 1 / 0)
+    job.train(job.adapted, resume=True)
+    assert not (job.run / "adapter" / "adapter_config.json").exists()
+    assert job.notices()[0].startswith("warning: ")
+    with pytest.raises(CheckpointError, match="ZeroDivisionError"):
+        job.export()
 
 
 def test_an_export_replaces_no_model_of_the_run_and_takes_no_8_bit_weights(tmp_path):
