@@ -63,7 +63,7 @@ nav:
       - federated/data.md
       - federated/datasets.md
       - federated/science.md
-      - federated/text-classifier.md
+      - federated/pretrained.md
       - federated/compression.md
       - federated/gossip.md
       - federated/many-gpus.md
