@@ -159,9 +159,19 @@ def test_a_cast_to_bfloat16_gets_the_warning_too(tmp_path):
 
 def test_a_private_run_does_not_say_how_many_weights_have_changed(tmp_path):
     noise = "exchange.transforms=[{name: clip, norm: 1}, {name: noise, multiplier: 0.001}]"
-    train(tmp_path, partial(Net, torch.bfloat16), small_steps, noise, "strategy.weighting=equal")
-    assert ROUNDED not in events(tmp_path)
-    assert "training.autocast" in events(tmp_path)
+
+    @torch.no_grad()
+    def local(model, *_):
+        model.weight[0, 0] += 1
+
+    def run(name, *settings):
+        train(tmp_path / name, lambda: nn.Linear(6, 2).bfloat16(), local, *settings)
+        return events(tmp_path / name)
+
+    assert "changed only 8.3% of the weights" in run("open")
+    private = run("private", noise, "strategy.weighting=equal")
+    assert ROUNDED not in private
+    assert "training.autocast" in private
 
 
 def test_embeddings_vectors_and_unchanged_matrices_do_not_count(tmp_path):
