@@ -71,7 +71,7 @@ _NO_OUTPUT: Final = Output(None, None)
 
 
 @torch.no_grad()
-def find_call(module: nn.Module, batch: Batch) -> ModelCall:
+def find_call(module: nn.Module, batch: Batch, loss: str = "auto") -> ModelCall:
     """Return the convention by which ``module`` takes batches like ``batch``. The module is unchanged.
 
     If no convention works, the most likely one is returned, and the trial forward pass reports its error.
@@ -79,6 +79,8 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
     Args:
         module: The module.
         batch: Two or more samples on the module's device.
+        loss: The value of ``training.loss``. Under ``cross_entropy``, a module gets soft labels only if it
+            needs them, because it may take them for those of another task, and then refuse classes.
 
     Raises:
         ModelError: If the module's loss compares each sample's output with the targets of all samples, or if
@@ -88,6 +90,11 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
     candidates = list(_candidates(module, batch))
     if candidates == [PLAIN_CALL] and batch.targets is not None and not _may_hide_classes(module, batch):
         return PLAIN_CALL
+    withholds_labels = (
+        loss == "cross_entropy" and batch.targets is not None and batch.targets.is_floating_point()
+    )
+    if withholds_labels:
+        candidates.sort(key=lambda candidate: candidate.label_key is not None)
 
     modes = {layer: layer.training for layer in module.modules()}
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
@@ -109,11 +116,11 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
                 call = replace(call, classes_first=_convolves_classes(module, call, batch))
             if call.own_loss:
                 call = _LossProbe(module, call, batch, output).described()
-            elif call.label_key is None:
-                call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
-            else:
+            elif call.label_key is not None:
                 with restored_attributes(module):  # Its training passes must not advance a step counter.
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
+            elif not withholds_labels:
+                call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
     for layer, training in modes.items():
         layer.training = training
     return call

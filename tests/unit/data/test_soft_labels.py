@@ -5,7 +5,7 @@ import torch
 from laws.torch_data import TRAINING, Net, Points, Stream, fit, open_session, same
 from laws.training_laws import config
 from torch import nn
-from torch.nn.functional import cross_entropy, mse_loss, one_hot
+from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss, one_hot
 from torch.utils.data import default_collate
 
 import hpc_fl
@@ -98,6 +98,33 @@ def test_ranks_with_and_without_parties_agree_on_the_loss(tmp_path):
 
     result = run_ranks(2, train)[0]
     assert_scores_of_plain_test_set(result, result.model(TEST.x))
+
+
+class GuessingNet(Net):
+    """Takes float labels for those of a multi-label task, as the classifiers of transformers do."""
+
+    is_multi_label = None
+
+    def forward(self, x, labels=None):
+        logits = super().forward(x)
+        if labels is None:
+            return {"logits": logits}
+        if self.is_multi_label is None:
+            self.is_multi_label = labels.is_floating_point()
+        loss = binary_cross_entropy_with_logits if self.is_multi_label else cross_entropy
+        return {"loss": loss(logits, labels), "logits": logits}
+
+
+def test_a_model_that_takes_soft_labels_for_another_task_gets_advice_that_works(tmp_path, caplog):
+    fit(from_torch(Points(12), TEST, collate_fn=mixup), tmp_path / "a", model=GuessingNet)
+    assert caplog.text.count("For a classifier, set training.loss=cross_entropy") == 1
+
+    data = from_torch(Points(12), TEST, collate_fn=mixup, test_collate_fn=default_collate)
+    result = fit(
+        data, tmp_path / "b", model=GuessingNet, training=TRAINING | {"loss": "cross_entropy"}
+    ).result
+    assert_scores_of_plain_test_set(result, result.model(TEST.x)["logits"])
+    assert result.model.is_multi_label is None
 
 
 def ordinal(samples):

@@ -306,7 +306,7 @@ def _try_module(
     attributes = attributes_of(module)
     weights = None if is_guarded else InitialWeights(module)
     with trials(module, batch) if is_guarded else nullcontext(TrialFindings()) as findings:
-        call = find_call(module, batch)
+        call = find_call(module, batch, config.training.loss)
         trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
         if _may_be_binary(config, trial):
             trial = with_probabilities(trial, module, batch)

@@ -152,6 +152,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         if context.world.rank == 0:
             _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
 
+    _warn_of_misread_soft_labels(context)  # Such a model may fail on the test set's classes below.
     if _knows_watched_scores(context):
         return evaluator
 
@@ -164,6 +165,16 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
     if context.scorer is not None:  # Only a call tells the names of its scores.
         _require_auroc(context.config, context.scorer.names, ())
     return evaluator
+
+
+def _warn_of_misread_soft_labels(context: RunContext) -> None:
+    task = context.model.call.task
+    is_other_task = isinstance(context.work.loss, OwnLoss) and task in ("bce", "mse")
+    if is_other_task and has_soft_labels(context.parties.dataset.train) and context.world.rank == 0:
+        _log.warning(
+            f"warning: the targets are soft class labels, but the model's own loss for them is {task}. For a "
+            "classifier, set training.loss=cross_entropy."
+        )
 
 
 def _knows_watched_scores(context: RunContext) -> bool:
@@ -287,15 +298,6 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
         yield loss.notice
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
-    if (
-        isinstance(loss, OwnLoss)
-        and call.task in ("bce", "mse")
-        and has_soft_labels(context.parties.dataset.train)
-    ):
-        yield (
-            f"warning: the targets are soft class labels, but the model's own loss for them is {call.task}. "
-            "For a classifier, set training.loss=cross_entropy."
-        )
     if isinstance(loss, OwnLoss):
         yield from _own_loss_notices(call, loss, is_scored=context.scorer is None)
     elif call.shifted:
