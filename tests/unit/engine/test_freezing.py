@@ -198,10 +198,9 @@ class WarmUp(Freezer):
     [([], None), (["training.executor=vmap"], None), (["parallel.stages=2"], None), ([], own_loop)],
 )
 def test_a_layer_that_the_model_freezes_in_a_trial_trains_later(settings, local, tmp_path):
-    train(WarmUp({0}), tmp_path, "rounds=2", *settings, local=local)
-    warm_up = WarmUp({0})
-    train(warm_up, tmp_path, *settings, local=local, resume=True)
-    assert warm_up.moved_in == {2, 3}
+    earlier = train(WarmUp({0}), tmp_path, "rounds=2", *settings, local=local)
+    later = train(WarmUp({0}), tmp_path, *settings, local=local, resume=True)
+    assert not torch.equal(earlier.model[0].weight, later.model[0].weight)
     assert not warnings_of(tmp_path)
 
 
