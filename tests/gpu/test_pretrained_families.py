@@ -172,7 +172,7 @@ def test_a_family_trains_to_the_same_weights_whole_and_split(family, tmp_path):
 @pytest.mark.every_case
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_checkpointed_lora_with_dropout_trains_as_whole(reentrant, tmp_path):
-    from peft import LoraConfig, get_peft_model
+    from peft import LoraConfig, PeftModel, get_peft_model
 
     load = saved("llama", tmp_path)
 
@@ -186,6 +186,8 @@ def test_checkpointed_lora_with_dropout_trains_as_whole(reentrant, tmp_path):
         tmp_path, model, TEXT, {"trace": False, "cuts": ["base_model.model.model.layers.1"]}
     )
     torch.testing.assert_close(weights(split), weights(whole))
+    loaded = PeftModel.from_pretrained(load(), split.run_dir / "adapter", torch_device="cpu")
+    torch.testing.assert_close(loaded.state_dict(), split.model.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.slow

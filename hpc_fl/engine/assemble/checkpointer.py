@@ -82,7 +82,8 @@ class Checkpointer:
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
         self._is_pretrained = not assembles and is_pretrained(context.model.module)
-        self._adapter_written_at = adapter_written_at(store.root.parent)
+        # Only a run that continues can have an adapter from an earlier end. Any other is the user's.
+        self._adapter_written_at = adapter_written_at(store.root.parent) if context.continues else None
 
     def store_frozen(self) -> None:
         """Write the frozen weights that all checkpoints share, unless the folder has them.
@@ -240,8 +241,8 @@ class Checkpointer:
             return ""
         if adapter_written_at(path.parent) not in (None, self._adapter_written_at):
             return (
-                f"your code has written {path.parent / ADAPTER} during the run, so from_pretrained loads "
-                "that adapter. hpc-fl export --format pretrained writes the final one."
+                f"your code has written {path.parent / ADAPTER}, so from_pretrained loads that adapter. "
+                "hpc-fl export --format pretrained writes the final one."
             )
         try:
             obstacle = self._write_pretrained(state, path.parent)
