@@ -45,7 +45,7 @@ def changed_share(model: FlatModel, received: Tensor, dtypes: Mapping[str, torch
         received: The values (n,) from which the training began.
         dtypes: The dtype in which each parameter was trained, by name.
     """
-    embeddings = set()
+    embeddings = set[int]()
     for layer in model.module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
             embeddings.update(map(id, layer.parameters()))

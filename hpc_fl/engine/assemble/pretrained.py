@@ -139,7 +139,7 @@ def _configuration(model: Any) -> Any:
 
 def _differences(model: Any, config: Any, state: Mapping[str, Tensor]) -> list[str]:
     """Return the keys in which ``state`` differs from the model that ``config`` builds."""
-    built = _built_shapes(type(model), type(config), config.to_json_string())
+    built = _built_shapes(model.__class__, config.__class__, config.to_json_string())
     if built is None:
         return []
     shapes = {key: tuple(tensor.shape) for key, tensor in state.items()}
