@@ -64,6 +64,8 @@ def patch_torch():
 
 def _register_operators():
     _python_kernels.impl("native_dropout", _dropout, "CUDA")
+    _python_kernels.impl("mm.dtype_out", _mm_with_dtype, "CUDA")  # Only GPUs have these two.
+    _python_kernels.impl("addmm.dtype_out", _addmm_with_dtype, "CUDA")
     attention.register(_python_kernels)
     for name, kernel in batch_norm.KERNELS.items():
         _python_kernels.impl(name, kernel, "CUDA")
@@ -81,6 +83,14 @@ def _dropout(x, p, _train):
     """Draw the mask from the device's generator. The CPU kernel would use the CPU's."""
     mask = torch.empty_like(x).bernoulli_(1 - p)
     return x * mask.div(1 - p), mask.bool()
+
+
+def _mm_with_dtype(left, right, dtype, *, out):
+    return torch.mm(left.to(dtype), right.to(dtype), out=out)
+
+
+def _addmm_with_dtype(addend, left, right, dtype, **options):
+    return torch.addmm(addend.to(dtype), left.to(dtype), right.to(dtype), **options)
 
 
 def _biased(gates, bias):
