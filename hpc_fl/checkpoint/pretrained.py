@@ -8,6 +8,7 @@ Each checkpoint of such a model stores a :class:`PretrainedFolder`, which says h
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_MODEL: Final = "adapter_model.safetensors"
 COMPUTED: Final = "computed/"
 """The start of the key of a tensor that PEFT computes from the weights, such as an encoded prompt."""
+_ADAPTER_CHECKSUM: Final = "adapter.sha256"
 _DESCRIPTION: Final = "description.json"
 
 
@@ -62,7 +64,8 @@ class PretrainedFolder:
         Args:
             state: The module's ``state_dict``, whose tensors may be lazy.
             path: The folder, which is created if need be.
-            has_model: Whether the folder's ``model.safetensors`` holds ``state`` already.
+            has_model: Whether this is the run folder, whose ``model.safetensors`` holds ``state`` already.
+                Its generation configuration stays, because the user may have saved another.
 
         Raises:
             CheckpointError: If a file cannot be written, or ``config.json`` belongs to something else.
@@ -78,6 +81,8 @@ class PretrainedFolder:
                     content = {key: tensors[source] for key, source in sources.items()}
                     write_model(content, _new_file(path, name))
             for name, text in self.texts.items():
+                if has_model and name == GENERATION_CONFIG and (path / name).exists():
+                    continue
                 replace_durably(_new_file(path, name), text.encode())
         except OSError as error:
             raise CheckpointError(f"{error.filename or path} cannot be written ({error.strerror})") from error
@@ -93,19 +98,33 @@ def _new_file(folder: Path, name: str) -> Path:
 
 
 def remove_configuration(path: Path) -> None:
-    """Remove the configurations that transformers would load from a folder. Raises OSError."""
-    for file in (path / CONFIG, path / GENERATION_CONFIG):
-        # A user's script may keep its own settings under such a name.
-        if file.is_file() and b'"transformers_version"' in file.read_bytes():
-            file.unlink()
+    """Remove the configuration that transformers would load from a folder. Raises OSError."""
+    file = path / CONFIG
+    # A user's script may keep its own settings under that name.
+    if file.is_file() and b'"transformers_version"' in file.read_bytes():
+        file.unlink()
 
 
-def adapter_written_at(path: Path) -> int | None:
-    """Return when the adapter in the run folder ``path`` was last written, or None if it has none."""
-    try:
-        return (path / ADAPTER / ADAPTER_CONFIG).stat().st_mtime_ns
-    except OSError:
+def record_adapter(run_dir: Path) -> None:
+    """Note that the run itself has written the folder's adapter, if there is one. Raises OSError."""
+    if (checksum := _adapter_checksum(run_dir)) is not None:
+        replace_durably(run_dir / _ADAPTER_CHECKSUM, checksum)
+
+
+def has_users_adapter(run_dir: Path) -> bool:
+    """Return whether the run folder has an adapter that the run itself has not written. Raises OSError."""
+    if not (run_dir / ADAPTER / ADAPTER_CONFIG).is_file():
+        return False
+    recorded = run_dir / _ADAPTER_CHECKSUM
+    return not recorded.is_file() or recorded.read_bytes() != _adapter_checksum(run_dir)
+
+
+def _adapter_checksum(run_dir: Path) -> bytes | None:
+    weights = run_dir / ADAPTER / ADAPTER_MODEL
+    if not weights.is_file():
         return None
+    with weights.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest().encode()
 
 
 def read_pretrained(checkpoint: Path) -> PretrainedFolder:

@@ -17,7 +17,8 @@ from hpc_fl.checkpoint.pretrained import (
     ADAPTER,
     ADAPTER_CONFIG,
     PretrainedFolder,
-    adapter_written_at,
+    has_users_adapter,
+    record_adapter,
     remove_configuration,
 )
 from hpc_fl.checkpoint.split.remote import RemoteTensors
@@ -82,8 +83,6 @@ class Checkpointer:
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
         self._is_pretrained = not assembles and is_pretrained(context.model.module)
-        # Only a run that continues can have an adapter from an earlier end. Any other is the user's.
-        self._adapter_written_at = adapter_written_at(store.root.parent) if context.continues else None
 
     def store_frozen(self) -> None:
         """Write the frozen weights that all checkpoints share, unless the folder has them.
@@ -239,12 +238,12 @@ class Checkpointer:
         write_model(state, path)
         if not self._is_pretrained:
             return ""
-        if adapter_written_at(path.parent) not in (None, self._adapter_written_at):
-            return (
-                f"your code has written {path.parent / ADAPTER}, so from_pretrained loads that adapter. "
-                "hpc-fl export --format pretrained writes the final one."
-            )
         try:
+            if has_users_adapter(path.parent):
+                return (
+                    f"your code has written {path.parent / ADAPTER}, so from_pretrained loads that adapter. "
+                    "hpc-fl export --format pretrained writes the final one."
+                )
             obstacle = self._write_pretrained(state, path.parent)
         except Exception as error:  # The trained model is on disk already.
             reason = str(error) if isinstance(error, HpcFlError) else repr(error)
@@ -259,7 +258,7 @@ class Checkpointer:
         # The configuration from an earlier end of this run must not outlast a failure.
         if not has_adapters(self.module):
             remove_configuration(path)
-        elif self._adapter_written_at is not None:
+        elif (path / ADAPTER).is_dir():
             (path / ADAPTER / ADAPTER_CONFIG).unlink(missing_ok=True)
         whole = tensors_of(self.module) | dict(state)
         folder = describe_pretrained(self.module, self._context.identity, whole, set(state))
@@ -269,6 +268,7 @@ class Checkpointer:
                 f"hpc-fl export {shlex.quote(str(path))} --format pretrained"
             )
         folder.write(state, path, has_model=True)
+        record_adapter(path)
         return folder.obstacle
 
     def release(self) -> None:

@@ -303,7 +303,16 @@ def test_an_adapter_that_the_users_code_saves_during_the_run_stays(tmp_path):
     run(evaluate=evaluate)
     assert [weights_file.read_bytes()] == saved
     assert "your code has written" in job.notices()[0]
-    job.assert_loads(job.run / "adapter", run(evaluate=evaluate, resume=True).model)
+    run(evaluate=evaluate, resume=True)
+    assert [weights_file.read_bytes()] == saved
+
+
+def test_a_generation_configuration_of_the_users_outlasts_a_resume(tmp_path):
+    job = Job(tmp_path)
+    job.train(None, rounds=1)
+    hf.GenerationConfig(max_new_tokens=3).save_pretrained(job.run)
+    job.train(None, resume=True)
+    assert hf.GenerationConfig.from_pretrained(job.run).max_new_tokens == 3
 
 
 def test_an_adapter_of_an_earlier_end_does_not_outlast_a_failure(tmp_path, monkeypatch):
