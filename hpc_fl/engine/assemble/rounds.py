@@ -130,7 +130,7 @@ def _freezing_callbacks(context: RunContext, rounds: Rounds) -> list[Callback]:
     # Sites do not tell each other what their callbacks do.
     if not isinstance(rounds, GlobalModelRounds) or context.config.data.local:
         return [unfrozen]
-    # Only a callback can freeze a layer, so other runs are spared a message in each round.
+    # Runs without a callback are spared a message in each round.
     if not allgather_integers(context.transport, int(context.own_callbacks)).any():
         return [unfrozen]
     return [unfrozen, FrozenLayers(context.model, context.transport)]

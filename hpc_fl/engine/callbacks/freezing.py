@@ -47,9 +47,9 @@ class UnfrozenLayers(Callback):
         if unfrozen:
             self._watched = {}
             self._warn(
-                f"the run does not train {few(unfrozen)}: what is frozen when the model is built cannot be "
-                "unfrozen later. Start a new run in which the model is built with requires_grad=True there, "
-                "and set it to False in a callback's before_round for the rounds in which it must not train."
+                f"the run does not train {few(unfrozen)}: what is frozen when the model is built, or by its "
+                "train method, cannot be unfrozen later. Start a new run in which it has requires_grad=True, "
+                "and set that to False in a callback's before_round while it must not train."
             )
 
 

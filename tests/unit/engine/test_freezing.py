@@ -173,13 +173,28 @@ def test_a_run_that_freezes_and_unfreezes_resumes_exactly(built_frozen, frozen_i
 
 
 class Staged(nn.Sequential):
-    """Freezes its first layer in each call of ``train``, as detection backbones do."""
+    """Freezes its first layer in each call, until it is warm."""
 
     is_warming_up = True
 
-    def train(self, mode=True):
+    def forward(self, x):
         self[0].requires_grad_(not self.is_warming_up)
+        return super().forward(x)
+
+
+class Backbone(nn.Sequential):
+    """Freezes its first layer in each call of ``train``, as detection backbones do."""
+
+    def train(self, mode=True):
+        self[0].requires_grad_(False)
         return super().train(mode)
+
+
+def test_a_layer_that_the_train_method_freezes_is_as_one_that_was_built_frozen(tmp_path):
+    config = hpc_fl.make_config(SETTINGS | {"training": TRAINING}, ["exchange.codec=signsgd"])
+    by_method = hpc_fl.train(config, model=lambda: Backbone(*Freezer(()).build()), run_dir=tmp_path / "a")
+    built = hpc_fl.train(config, model=Freezer((), built_frozen=True).build, run_dir=tmp_path / "b")
+    torch.testing.assert_close(by_method.model.state_dict(), built.model.state_dict(), rtol=0, atol=0)
 
 
 class WarmUp(Freezer):
@@ -190,18 +205,19 @@ class WarmUp(Freezer):
     def before_round(self, round_):
         self.round = round_
         self.model.is_warming_up = round_ in self.frozen_in
-        self.model.train()
+        self.model[0].requires_grad_(not self.model.is_warming_up)
 
 
 @pytest.mark.parametrize(
     ("settings", "local"),
-    [([], None), (["training.executor=vmap"], None), (["parallel.stages=2"], None), ([], own_loop)],
+    [([], None), (["parallel={stages: 2, trace: false}"], None), ([], own_loop)],
 )
 def test_a_layer_that_the_model_freezes_in_a_trial_trains_later(settings, local, tmp_path):
     earlier = train(WarmUp({0}), tmp_path, "rounds=2", *settings, local=local)
     later = train(WarmUp({0}), tmp_path, *settings, local=local, resume=True)
     assert not torch.equal(earlier.model[0].weight, later.model[0].weight)
     assert not warnings_of(tmp_path)
+    assert "has frozen 0.bias, 0.weight in a trial" in (tmp_path / "events.jsonl").read_text()
 
 
 def test_an_elastic_run_continues_with_the_layers_that_were_built_trainable():

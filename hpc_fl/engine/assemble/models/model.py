@@ -46,7 +46,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.first_call import first_call_warnings
 from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
-from hpc_fl.errors import ConfigError, ModelError, TransportError
+from hpc_fl.errors import ConfigError, ModelError, TransportError, few
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward, without_trial
 from hpc_fl.models.cnn import FastCnn
@@ -123,7 +123,7 @@ class BuiltModule:
     trainable: frozenset[str] = frozenset()
 
     def undo_freezing(self) -> None:
-        """Unfreeze what the model's own ``train`` or ``forward`` has frozen in a trial pass."""
+        """Unfreeze what the model's own ``eval`` or ``forward`` has frozen in a trial pass."""
         for name, parameter in self.module.named_parameters():
             if name in self.trainable and not parameter.requires_grad:
                 parameter.requires_grad = True
@@ -226,8 +226,7 @@ def make_module(
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
     if not before.frozen_by_trial:
-        tried = replace(tried, trainable=trainable)
-        tried.undo_freezing()
+        tried = _without_freezing_by_trial(tried, trainable)
 
     # Reject what the trial has shown not to work. ``training.rest`` is set only under Muon.
     if config.calls_model and config.training.rest is not None and not tried.matrices:
@@ -249,6 +248,36 @@ def make_module(
             "learn nothing from each other. Leave at least one parameter shared."
         )
     return replace(tried, shared_shapes=shapes, fallback=fallback, restore_kernels=factory.restore_kernels)
+
+
+def _without_freezing_by_trial(tried: BuiltModule, trainable: frozenset[str]) -> BuiltModule:
+    """Unfreeze the ``trainable`` parameters that a trial has frozen, unless the model's ``train`` does so.
+
+    Detection backbones are frozen there for good. Exchanging them would cost memory, and add noise.
+    """
+    module = tried.module
+    frozen = _frozen_names(module) & trainable
+    tried = replace(tried, trainable=trainable)
+    if not frozen:
+        return tried
+
+    tried.undo_freezing()
+    modes = {layer: layer.training for layer in module.modules()}
+    module.train()
+    for layer, training in modes.items():
+        layer.training = training
+    frozen_for_training = _frozen_names(module)
+    warnings = tried.warnings
+    if unfrozen := sorted(frozen - frozen_for_training):
+        warnings += (
+            f"the model has frozen {few(unfrozen)} in a trial pass, but the run exchanges these parameters, "
+            "so noise or pruning may move them. Build them with requires_grad=False if they never train.",
+        )
+    return replace(tried, trainable=trainable - frozen_for_training, warnings=warnings)
+
+
+def _frozen_names(module: nn.Module) -> set[str]:
+    return {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
 
 
 @dataclass
