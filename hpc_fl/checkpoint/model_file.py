@@ -176,10 +176,14 @@ def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Ten
 
 def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     """Do the work of :func:`read_party`, and return lazy tensors."""
-    names: list[str] = read_manifest(folder).meta.get("names") or []
+    meta = read_manifest(folder).meta
+    names: list[str] = meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
     if party.isdigit():
-        known.setdefault(party, int(party))
+        # A valid id wins over the name of a group, but not over the name that the user gave a party.
+        means_id = meta.get("names_are_groups") and int(party) < len(names)
+        if means_id or party not in known:
+            known[party] = int(party)
     if party not in known:
         raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
     party_id = known[party]

@@ -385,6 +385,7 @@ def _with_training(
         record=record,
         guard=guard,
         function=given.local,
+        party_names=parties.names,
         shares_frozen=placed.before.shares_frozen,
         weighs_by_size=placed.before.weighs_by_size,
     )

@@ -39,7 +39,7 @@ def weighting_arguments(context: RunContext, strategy: Strategy) -> dict[str, An
 def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunContext) -> NDArray[np.float64]:
     """Return the user's weights as an array by party id. They are a list, or a mapping by party name."""
     count = context.config.parties
-    names = context.parties.store.names
+    names = context.parties.names
     if not isinstance(weights, Mapping):
         if len(weights) != count:
             raise ConfigError(f"strategy.weighting: got {len(weights)} weights for {count} parties")
@@ -47,7 +47,7 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
 
     by_name = {str(key): weight for key, weight in weights.items()}
     ids = tuple(map(str, range(count)))
-    is_by_id = by_name.keys() == set(ids) and by_name.keys() != set(names)
+    is_by_id = by_name.keys() == set(ids)
     if not names or (is_by_id and context.parties.dataset.groups_name_parties):
         names = ids
     # Under data.local a site may be absent, so an unknown name is no error.

@@ -35,7 +35,10 @@ class PartyNames(Callback):
     def checkpoint_meta(self) -> Mapping[str, Any]:
         if not self.names:
             return {}
-        return {"names": list(self.names), "classes": self.classes, "samples": self.sizes.tolist()}
+        meta = {"names": list(self.names), "classes": self.classes, "samples": self.sizes.tolist()}
+        if self.are_groups:
+            return {**meta, "names_are_groups": True}
+        return meta
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         stored = meta.get("names", [])

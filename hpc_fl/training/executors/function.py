@@ -147,10 +147,12 @@ class FunctionExecutor(LoopExecutor):
         function: LocalFunction,
         *,
         as_loader: bool = False,
+        party_names: Sequence[str] = (),
     ) -> None:
         super().__init__(model, store, work, buffers)
         self._function = function
         self._as_loader = as_loader
+        self._party_names = party_names
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
         self._frozen = self._parameters.keys() & model.frozen().keys()
@@ -180,7 +182,7 @@ class FunctionExecutor(LoopExecutor):
         devices = tuple(dict.fromkeys([model.input_device, *model.devices]))
         state = unpack_state(buffers.function_state.get(party_id, {}), devices)
         rate = optimizer.learning_rate(feed.round_)
-        name = feed.store.name_of(party_id)
+        name = self._party_names[party_id] if self._party_names else str(party_id)
         context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer, name)
 
         try:

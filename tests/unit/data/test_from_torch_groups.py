@@ -2,13 +2,14 @@
 
 import pytest
 import torch
-from laws.torch_data import Net, Points, fit, open_session, same
+from laws.torch_data import TRAINING, Net, Points, fit, open_session, same
 from laws.training_laws import config
 from torch import nn
 from torch.utils.data import Subset, default_collate
 
 import hpc_fl
 from hpc_fl import from_torch
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_party
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.errors import CheckpointError, DataError
@@ -85,6 +86,48 @@ def test_groups_are_weighted_by_name_as_a_dictionarys_parties_and_still_by_id(fi
     assert same(session, fit(grouped(groups), tmp_path / "c", **weighted({0: 3, 1: 1})))
 
 
+def test_weights_by_id_stay_so_if_the_groups_are_the_same_digits_in_another_order(tmp_path):
+    groups = [str(number) for number in range(11)]  # "10" is sorted before "2".
+    weights = [1.0 + party**2 for party in range(11)]
+    by_id = fit(grouped(groups), tmp_path / "a", **weighted(dict(enumerate(weights))) | {"parties": 11})
+    assert same(by_id, fit(grouped(groups), tmp_path / "b", **weighted(weights) | {"parties": 11}))
+
+
+def test_an_exported_number_is_an_id_before_a_group_but_a_dictionarys_name_before_an_id(tmp_path):
+    def exported(data, folder):
+        fit(data, tmp_path / folder, training=TRAINING | {"personal": ["*bias"]}, **BY_SITE)
+        checkpoint = find_checkpoint(tmp_path / folder)
+        return [torch.cat([*map(torch.ravel, read_party(checkpoint, key).values())]) for key in "012"]
+
+    zero, one, two = exported(grouped([2] * 4 + [1] * 7), "groups")
+    assert torch.equal(one, two)
+    assert not torch.equal(zero, one)
+    zero, one, two = exported(from_torch({1: Points(7), 2: Points(4)}, Points(5, 50)), "dictionary")
+    assert torch.equal(zero, one)
+    assert not torch.equal(one, two)
+
+
+NOISE = [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 1.0, "where": "central"}]
+SECURE = {"exchange": {"secure": {}}}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"strategy": {"name": "fedavg", "weighting": "equal"}, "exchange": {"transforms": NOISE}},
+        {"training": {"dp": {"multiplier": 1.0}}},
+        SECURE | weighted({"oslo": 3, "paris": 1, "zagreb": 1}),
+    ],
+)
+def test_a_private_or_secure_run_records_no_group(changes, tmp_path, capsys, caplog):
+    fit(grouped(["zagreb"] * 3 + SITES[:8]), tmp_path, **BY_SITE | changes | {"parties": 3})
+    assert "oslo" not in "".join(capsys.readouterr()) + caplog.text
+    for path in tmp_path.rglob("*.json*"):
+        assert "by_party" not in path.read_text()
+        if "weighting" not in path.read_text():  # The user's own configuration is recorded as it is.
+            assert "oslo" not in path.read_text()
+
+
 @pytest.mark.parametrize(
     ("changes", "names"), [(BY_SITE, ["oslo", "paris"]), ({"parties": 2, "partition": "shuffle"}, ["0", "1"])]
 )
@@ -103,6 +146,17 @@ def test_the_users_functions_get_the_partys_name(changes, names, tmp_path):
     hpc_fl.train(settings, model=Net, dataset=grouped(), local=local, evaluate=evaluate, run_dir=tmp_path)
     assert trained == set(enumerate(names))
     assert scored == {(None, None), *enumerate(names)}
+
+
+def test_the_local_function_of_a_private_run_gets_the_groups_name(tmp_path):
+    names = set()
+
+    def local(_model, _batches, context):
+        names.add(context.name)
+
+    settings = config(rounds=1, exchange={"transforms": NOISE}, **weighted("equal"))
+    hpc_fl.train(settings, model=Net, dataset=grouped(), local=local, run_dir=tmp_path)
+    assert names == {"oslo", "paris"}
 
 
 def test_named_groups_train_alike_on_two_ranks(tmp_path):

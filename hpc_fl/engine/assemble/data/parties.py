@@ -163,6 +163,8 @@ class Parties:
         everyone: Reads any party's training samples when they are needed. None if parties cannot move.
         why_unreadable: Why the data keep parties on their home ranks, if they do.
         blurred: What float32 loses of the samples that this rank's parties brought, if they brought any.
+        private_names: The groups' values by party id, if no file or message may hold them. The stores then
+            have no names.
     """
 
     dataset: data.Dataset
@@ -185,6 +187,12 @@ class Parties:
     everyone: data.PartyStore | None = None
     why_unreadable: str = "a rank has only its own parties' data"
     blurred: Blurred | None = None
+    private_names: tuple[str, ...] = ()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The parties' names by id, if any, for the user's functions and weights. Never write them out."""
+        return self.private_names or self.store.names
 
     def with_samples(self, change: Callable[[data.PartyStore], data.PartyStore]) -> Parties:
         """Return the parties with ``change`` applied to their training samples, wherever those are read."""

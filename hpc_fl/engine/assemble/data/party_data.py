@@ -218,7 +218,10 @@ def _load_parties(
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
     if tested is not None:
         judged = stores.of_partition("test", *tested, hosted, seldom=seldom)
-    if counts_parties(config) or dataset.groups_name_parties:
+    private_names: tuple[str, ...] = ()
+    if dataset.groups_name_parties and (is_private(config) or config.exchange.secure is not None):
+        private_names = natural_names(config, dataset)
+    elif counts_parties(config) or dataset.groups_name_parties:
         store.names = judged.names = natural_names(config, dataset)
 
     parties = Parties(
@@ -238,6 +241,7 @@ def _load_parties(
         recipe,
         facts=facts,
         node_names=names,
+        private_names=private_names,
         people=RunPeople(
             _people_by_party(dataset.train, partition, hosted),
             _people_by_party(*(tested or (dataset.train, partition)), hosted),

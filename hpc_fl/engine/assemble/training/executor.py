@@ -57,6 +57,7 @@ class ExecutorContext:
         record: Counts the noisy gradients of DP-SGD.
         guard: Checks the main thread's model in a run with noise, and is None otherwise.
         function: The user's local training function, if any.
+        party_names: The parties' names by id for that function, if they have any.
         shares_frozen: Whether a resumed run began by letting parties share a frozen parameter that changes.
         weighs_by_size: Whether a resumed run began by weighting a custom loss's micro-batches by size.
     """
@@ -70,6 +71,7 @@ class ExecutorContext:
     record: PrivacyRecord
     guard: ModelGuard | None = None
     function: LocalFunction | None = None
+    party_names: tuple[str, ...] = ()
     shares_frozen: bool = False
     weighs_by_size: bool = False
 
@@ -183,7 +185,10 @@ def make_executor(
         function = context.function
         if context.stages is not None:
             function = context.stages.around(function)
-        return FunctionExecutor(model, store, work, buffers, function, as_loader=training.batches == "loader")
+        as_loader = training.batches == "loader"
+        return FunctionExecutor(
+            model, store, work, buffers, function, as_loader=as_loader, party_names=context.party_names
+        )
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.
     if training.solver is not None and _uses_cocoa(training):
