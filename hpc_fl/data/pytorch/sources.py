@@ -23,7 +23,7 @@ from hpc_fl.data.pytorch.collate import Collator, Examined
 from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
 from hpc_fl.data.pytorch.generators import OwnGenerators
 from hpc_fl.data.pytorch.nesting import attributes, cached_items, held_objects
-from hpc_fl.data.pytorch.soft_labels import are_soft_labels, have_class_labels
+from hpc_fl.data.pytorch.soft_labels import are_soft_labels, bring_probabilities, have_class_labels
 from hpc_fl.data.source import Array, BatchSource, GivenPair, Int64Array, check_indices
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
@@ -187,8 +187,8 @@ class MapSource(_Probed):
             and _has_targets(example, self._values[readable])
             and self._more_targets_equal(self._values, _COMPARED if self._labels_given else 0)
         )
-        if are_soft_labels(example.targets):
-            examined = examined._replace(soft_labels=self._softens_labels())
+        if example.targets is not None and are_soft_labels(example.targets):
+            examined = examined._replace(soft_labels=self._softens_labels(example.targets.shape[1]))
         # The pair's type may not be picklable, and only samples that are kept in memory need it.
         pair = examined.pair if self._generators is None else None
         emptied = Batch((), None, len(example)) if examined.refusal else example.map(_without_rows)
@@ -258,8 +258,8 @@ class MapSource(_Probed):
     def example(self, count: int) -> Batch:
         return _example(lambda size: self.peek(np.resize(self._readable, size)), count)
 
-    def _softens_labels(self) -> bool:
-        """Return whether further samples have class labels, and no float targets but probabilities.
+    def _softens_labels(self, classes: int) -> bool:
+        """Return whether the collator turns the class labels of further samples into probabilities.
 
         A few samples could deceive: other codes, such as an ordinal one, are one-hot for a single class.
         """
@@ -267,17 +267,18 @@ class MapSource(_Probed):
         spread = np.linspace(0, self._length - 1, _COMPARED).astype(np.int64)
         if self._values is not None:
             spread[1] = self._values.argmax()
-        has_labels = False
+        lacks_probabilities = False
         for rows in spread.reshape(-1, _PROBED):
             with suppress(DataError), seeded(0):  # Training reports a bad sample, along with its party.
                 samples = self.samples(rows)
                 has_labels = declares_labels or have_class_labels(samples, self._collate.target_key)
                 if not has_labels:
                     return False
+                lacks_probabilities |= not bring_probabilities(samples, classes)
                 targets = self._collate(samples, len(rows), "samples").targets
                 if targets is not None and targets.is_floating_point() and not are_soft_labels(targets):
                     return False
-        return has_labels
+        return lacks_probabilities
 
     def _more_targets_equal(self, labels: Array, spread: int) -> bool:
         """Compare the largest label, which sets the number of classes, and ``spread`` others with targets."""
@@ -348,7 +349,10 @@ class IterableSource(_Probed, StreamSource):
                 raise DataError("the iterable data set has no samples")
             examined = collate.examine(self._first_samples(_PROBED), _PROBED, "samples of the stream")
             has_labels = have_class_labels(self._first, collate.target_key)
-            soft_labels = has_labels and are_soft_labels(examined.batch.targets)
+            targets = examined.batch.targets
+            soft_labels = False
+            if has_labels and targets is not None and are_soft_labels(targets):
+                soft_labels = not bring_probabilities(self._first, targets.shape[1])
             self._learn_forms(examined._replace(soft_labels=soft_labels))
             self._learn(examined.batch, class_names(dataset, collate.target_key))
 

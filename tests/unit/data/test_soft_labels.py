@@ -133,12 +133,23 @@ def ordinal(samples):
 
 
 PROPORTIONS = [(x, x[1:4].softmax(0)) for x in Points(10).x]
+LABELLED_ROWS = [{"x": x, "label": 1, "shares": shares.tolist()} for x, shares in PROPORTIONS]
+
+
+class Stratified(list):
+    targets = [0, 1] * 5
+
+
+def shares_of(rows):
+    return default_collate([(row["x"], torch.tensor(row["shares"])) for row in rows])
 
 
 @pytest.mark.parametrize(
     ("samples", "options"),
     [
         (PROPORTIONS, {}),
+        (Stratified(PROPORTIONS), {}),
+        (LABELLED_ROWS, {"collate_fn": shares_of}),
         (PROPORTIONS, {"labels": [0, 1] * 5}),
         (Points(10), {"collate_fn": ordinal}),  # The first and the last sample are one-hot in this code.
     ],
@@ -149,6 +160,26 @@ def test_other_float_targets_remain_a_regression(samples, options, tmp_path):
     assert session.result.loss == pytest.approx(mse_loss(session.result.model(x), y).item(), rel=1e-5)
     assert session.result.accuracy is None
     assert describe_run(session.context)["loss"] == "mse"
+
+
+def test_a_model_that_ends_in_a_softmax_gets_no_second_one(tmp_path):
+    def model():
+        return nn.Sequential(Net(), nn.Softmax(1))
+
+    data = from_torch(Points(12), TEST, collate_fn=as_one_hot)
+    squared = fit(data, tmp_path / "a", model=model, training=TRAINING | {"loss": "mse"})
+    assert same(fit(data, tmp_path / "b", model=model), squared)
+
+
+class NormalisingNet(Net):
+    def forward(self, x):
+        return super().forward(x).log_softmax(1).exp()
+
+
+@pytest.mark.parametrize(("model", "warnings"), [(NormalisingNet, 1), (Net, 0)])
+def test_outputs_that_only_look_like_probabilities_get_a_warning(model, warnings, tmp_path, caplog):
+    fit(from_torch(Points(12), TEST, collate_fn=as_one_hot), tmp_path, model=model)
+    assert caplog.text.count("look like probabilities") == warnings
 
 
 @pytest.mark.parametrize("executor", ["loop", "vmap"])

@@ -40,6 +40,7 @@ from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, input_dtype, named_tensors
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.precision import in_float64
+from hpc_fl.data.source import has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
@@ -337,7 +338,8 @@ def _try_module(
     with trials(module, batch) if is_guarded else nullcontext(TrialFindings()) as findings:
         call = find_call(module, batch, config.training.loss)
         trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
-        if _may_be_binary(config, trial):
+        needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
+        if needs_logits or _may_be_binary(config, trial):
             trial = with_probabilities(trial, module, batch)
         matrices = frozenset[str]()
         if config.training.rest is not None:

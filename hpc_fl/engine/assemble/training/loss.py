@@ -181,6 +181,13 @@ def _misread_output_notices(
             "training takes as a prediction and fits to the targets. If these values are losses, return them "
             "as {'loss': ...}. If they are predictions, return them as {'logits': ...}."
         )
+    has_soft_targets = trial.targets is not None and trial.targets.is_floating_point()
+    takes_softmax = has_soft_targets and isinstance(loss, CrossEntropy) and not trial.probabilities
+    if takes_softmax and are_probabilities(trial.outputs, 1 if loss.classes_first else -1):
+        yield (
+            "warning: the model's outputs look like probabilities, and cross-entropy applies a softmax to "
+            "them again. Return logits, or set training.loss=mse."
+        )
     if not (trial.is_only_tensor and call.plain and loss.classifies):
         return
     if trial.targets is None or trial.targets.dim() != 2:
@@ -240,7 +247,9 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
         if are_classes and ":" in name and _has_logit_for_each_target(trial):
             function = import_function(name, "training.loss")
             return CustomLoss(function, classifies=True, takes_soft_labels=True)
-        wants_classes = name == "cross_entropy" or (name == "auto" and are_classes)
+        # Cross-entropy would apply a second softmax to a model that returns probabilities.
+        returns_logits = "train" not in trial.probabilities
+        wants_classes = name == "cross_entropy" or (name == "auto" and are_classes and returns_logits)
         if wants_classes and (soft_loss := _soft_cross_entropy(targets)) is not None:
             return soft_loss
 
