@@ -169,7 +169,7 @@ def _describe_adapters(
     model = _uncompiled(module)
     keys_by_id = {id(value): key for key, value in module.state_dict(keep_vars=True).items()}
     prefix = "" if _is_peft(model) else _PEFT_PREFIX  # transformers has added the adapter itself.
-    base_sources = {prefix + uncompiled_name(key): key for key in _changed_base_keys(module, identity)}
+    base_sources = {prefix + uncompiled_name(key): key for key in _base_keys_to_save(module, identity)}
 
     folder = PretrainedFolder()
     for adapter in model.peft_config:
@@ -191,19 +191,43 @@ def _describe_adapters(
     return folder
 
 
-def _changed_base_keys(module: nn.Module, identity: ModelIdentity) -> list[str]:
-    """Return the keys outside the adapters that the run changes, such as BatchNorm's statistics.
+def _base_keys_to_save(module: nn.Module, identity: ModelIdentity) -> list[str]:
+    """Return the base model's keys that the run changes, such as BatchNorm's statistics, and its task head's.
 
     PEFT would not save these, but loads them from an adapter's file.
     """
     adapters = set(_uncompiled(module).peft_config)
     buffers = dict(module.named_buffers())
+    head = _task_head(module)
     keys = []
     for key, name in first_names(module).items():
         changes = identity.is_trained(name) or (name in buffers and not identity.is_frozen(name))
-        if changes and adapters.isdisjoint(name.split(".")):
+        if (changes or name in head) and adapters.isdisjoint(name.split(".")):
             keys.append(key)
     return keys
+
+
+def _task_head(module: nn.Module) -> set[str]:
+    """Return the names of the task head's parameters, which loading may have initialised at random.
+
+    The user cannot draw the run's random values again. A head that generates comes with the checkpoint.
+    """
+    model = _uncompiled(module)
+    base = model.get_base_model() if _is_peft(model) else model
+    if not is_pretrained(base) or base.can_generate():
+        return set()
+    head_ids = set(map(id, base.parameters())) - set(map(id, base.base_model.parameters()))
+    if (embeddings := base.get_output_embeddings()) is not None:
+        head_ids -= set(map(id, embeddings.parameters()))
+
+    names = set()
+    for name, parameter in module.named_parameters():
+        # Quantised weights, in a subclass or in 8 bits, would not load without their scales.
+        is_plain = type(parameter) is nn.Parameter and parameter.element_size() > 1
+        is_replaced = "original_module" in name.split(".")  # by its copy in modules_to_save
+        if id(parameter) in head_ids and parameter.is_floating_point() and is_plain and not is_replaced:
+            names.add(name)
+    return names
 
 
 def _adapter_of(model: Any, adapter: str) -> tuple[dict[str, Tensor], str]:

@@ -145,7 +145,9 @@ def test_the_adapter_and_its_export_load_as_the_trained_model(method, tmp_path):
     ours = load_file(job.run / "adapter" / "adapter_model.safetensors")
     model.save_pretrained(job.run / "adapter")  # as programs for earlier releases do
     theirs = load_file(job.run / "adapter" / "adapter_model.safetensors")
-    assert {key for key in ours if ".normalization." not in key} == theirs.keys()
+    if family == "resnet":  # PEFT saves neither BatchNorm's statistics nor a frozen head.
+        ours = {key: ours[key] for key in ours if ".normalization." not in key and ".classifier." not in key}
+    assert ours.keys() == theirs.keys()
 
 
 @pytest.mark.parametrize("adapted", [False, True])
@@ -196,6 +198,29 @@ def test_a_base_weight_that_is_trained_beside_the_adapter_is_in_its_file(tmp_pat
 
     job = Job(tmp_path)
     job.assert_loads(job.run / "adapter", job.train(build))
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "head"),
+    [
+        ("DebertaV2ForSequenceClassification", {"task_type": "SEQ_CLS"}, "pooler"),
+        ("BertForSequenceClassification", {}, "classifier"),
+    ],
+)
+@pytest.mark.parametrize("frozen", [False, True])
+def test_a_new_head_that_stays_frozen_is_in_the_adapters_file(name, options, head, frozen, tmp_path):
+    job = Job(tmp_path, "bert")
+    job.model_class = getattr(hf, name)
+    config = job.model_class.config_class(**SIZES, **IDS, initializer_range=0.3)
+    hf.AutoModel.from_config(config).save_pretrained(job.base)  # It has no head.
+    lora = partial(peft.LoraConfig, r=2, **options)
+    model = job.train(partial(job.adapted, lora), checkpoint={"frozen": frozen})
+    for folder in (job.run / "adapter", job.export()):
+        job.assert_loads(folder, model)
+
+    ours = load_file(job.run / "adapter" / "adapter_model.safetensors")
+    added = ours.keys() - peft.get_peft_model_state_dict(model).keys()
+    assert {key.split(".")[2] for key in added} == {head}
 
 
 def test_an_adapter_that_transformers_has_added_loads(tmp_path):
