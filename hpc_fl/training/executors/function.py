@@ -215,6 +215,7 @@ class FunctionExecutor(LoopExecutor):
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
         uncast = UncastTensors(model)
+        had_adapters = hasattr(model.module, "peft_config")  # PEFT sets it on a model that it changes.
         requires_grad = {name: parameter.requires_grad for name, parameter in self._parameters.items()}
         for name in self._frozen:  # No update carries these, even if a callback has unfrozen them.
             self._parameters[name].requires_grad_(False)
@@ -239,9 +240,14 @@ class FunctionExecutor(LoopExecutor):
                 "you pass ref_model=: load the base model a second time for that, without an adapter."
             )
         if replaced := [name for name in after | before if after.get(name) is not before.get(name)]:
+            advice = "Change the values of the model's parameters in place, for example with load_state_dict."
+            if hasattr(model.module, "peft_config") and not had_adapters:
+                advice = (
+                    "Call get_peft_model in the function that builds the model, and pass no peft_config to "
+                    "the trainer."
+                )
             raise ModelError(
-                f"training.local: the function has replaced or removed {few(replaced)}. Change the "
-                "values of the model's parameters in place, for example with load_state_dict."
+                f"training.local: the function has replaced or removed {few(replaced)}. {advice}"
             )
         # Lightning ends by moving the model to the CPU.
         has_moved = {param.device for param in after.values()} - {*model.devices}

@@ -112,6 +112,18 @@ def test_an_added_reference_is_an_error_that_names_ref_model(tmp_path):
         train(tmp_path, Net, local)
 
 
+def test_an_adapter_that_the_function_adds_is_an_error_that_names_get_peft_model(tmp_path):
+    import peft
+
+    def local(model, *_):
+        peft.get_peft_model(model, peft.LoraConfig(target_modules=["head"]))  # as SFTTrainer does
+
+    with pytest.raises(ModelError, match=r"Call get_peft_model in .* no peft_config"):
+        train(tmp_path / "adapter", Net, local)
+    with pytest.raises(ModelError, match="load_state_dict"):
+        train(tmp_path / "copy", Net, lambda model, *_: setattr(model, "head", copy.deepcopy(model.head)))
+
+
 class Quantised(nn.Module):
     def __init__(self, dtype, holder):
         super().__init__()
