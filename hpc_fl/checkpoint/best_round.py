@@ -1,6 +1,5 @@
 """Compares a run's best checkpoint with its best evaluated round, which may have no checkpoint."""
 
-import math
 from pathlib import Path
 
 from hpc_fl.checkpoint import layout
@@ -26,14 +25,13 @@ def describe_better_round(run_dir: Path) -> str | None:
         best, kept = _best_and_kept(run_dir / "metrics.jsonl", monitored, kept_round)
     except (DamagedError, HpcFlError, OSError, KeyError, TypeError, AttributeError):
         return None  # Early releases stored no monitor, and an export needs no intact records.
-    if best is None or kept is None or best.value == kept.value:
+    if best is None or kept is None:
         return None
 
     best_text = f"{best.value:.4f}"
     kept_text = f"{kept.value:.4f}"
-    if math.isclose(best.value, kept.value, abs_tol=1e-4):  # Four decimals might hide the difference.
-        best_text = repr(best.value)
-        kept_text = repr(kept.value)
+    if best_text == kept_text:  # The run prints these scores as equal.
+        return None
     scores = (
         f"the best checkpoint, of round {kept.round}, has {monitored.name} {kept_text}, but round "
         f"{best.round} had {best_text}"

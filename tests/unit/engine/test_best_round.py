@@ -82,9 +82,11 @@ def test_a_resumed_run_compares_the_rounds_before_the_resume_too(tmp_path, capsy
     assert "of round 3, has f1 0.5000, but round 2 had 0.9000" in printed(capsys)
 
 
-def test_close_scores_get_the_digits_that_tell_them_apart(tmp_path):
-    train(tmp_path, [0, 0.50002, 0.50001])
-    assert "0.50001, but round 1 had 0.50002" in describe_better_round(tmp_path)
+def test_scores_differ_only_if_they_do_as_the_run_prints_them(tmp_path):
+    train(tmp_path / "equal", [0, 0.50002, 0.50001])
+    assert describe_better_round(tmp_path / "equal") is None
+    train(tmp_path / "close", [0, 0.50006, 0.50004])
+    assert "0.5000, but round 1 had 0.5001 " in describe_better_round(tmp_path / "close")
 
 
 def test_a_better_round_whose_checkpoint_did_not_compete_is_offered(tmp_path):
