@@ -100,7 +100,6 @@ nav:
       - sites/policy.md
       - sites/connections.md
       - sites/threat-model.md
-      - sites/disclosure.md
       - sites/limits.md
   - Algorithms:
       - algorithms/README.md
@@ -124,6 +123,8 @@ nav:
       - reference/metrics.md
       - reference/silent.md
       - reference/troubleshooting.md
+      - reference/disclosure.md
+      - reference/older-releases.md
       - reference/cli.md
       - API:
           - hpc_fl: reference/api/hpc_fl.md

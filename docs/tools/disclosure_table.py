@@ -1,4 +1,4 @@
-"""Generate the tables of docs/sites/disclosure.md from the kinds of message that the gate knows.
+"""Generate the tables of docs/reference/disclosure.md from the kinds of message that the gate knows.
 
 The tables stand between ``<!-- kinds -->`` and ``<!-- end -->``. The rest of the page is kept.
 
@@ -16,7 +16,7 @@ from typing import Final
 from hpc_fl.comm.gate import MessageKind
 from hpc_fl.comm.gate.catalogue import kinds_by_module
 
-PAGE: Final = Path(__file__).parents[1] / "sites" / "disclosure.md"
+PAGE: Final = Path(__file__).parents[1] / "reference" / "disclosure.md"
 _BLOCK: Final = re.compile(r"(<!-- kinds -->\n).*?(<!-- end -->)", re.DOTALL)
 _TITLES: Final = {
     "policy": "Agreeing on the run",

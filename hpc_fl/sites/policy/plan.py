@@ -84,7 +84,7 @@ def _messages(config: Config) -> Iterator[str]:
         yield f"the model update of each round: {update_protection}"
     yield f"sums of losses and scores in each evaluation: {sum_protection}"
     yield "this site's scores after the last round, if enough people are held out: unmasked"
-    yield "the manual's page sites/disclosure.md lists every kind of message"
+    yield "the manual's page reference/disclosure.md lists every kind of message"
 
 
 def _noise(config: Config) -> str:

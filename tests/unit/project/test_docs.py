@@ -242,8 +242,16 @@ def test_the_readmes_further_line_selects_four_bits():
 def test_each_release_of_the_changelog_begins_with_what_is_new():
     text = (ROOT / "CHANGELOG.md").read_text()
     openings = dict(re.findall(r"^##+ (.+)\n\n(.*)", text, re.MULTILINE))
-    del openings["0.1.0"]  # Its releases have a heading each.
     assert set(openings.values()) == {"New:"}
+
+
+def test_the_changelog_has_three_releases_and_the_archive_has_all_others():
+    recent, older = (
+        re.findall(r"^## 0\.(\d+)\.0$", (ROOT / page).read_text(), re.MULTILINE)
+        for page in ("CHANGELOG.md", "docs/reference/older-releases.md")
+    )
+    assert len(recent) == 3
+    assert [int(minor) for minor in recent + older] == list(range(int(recent[0]), 0, -1))
 
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
