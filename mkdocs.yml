@@ -17,6 +17,8 @@ theme:
   font: false # no requests to other hosts
   features: [navigation.tabs, navigation.top, content.code.copy]
 
+extra_css: [stylesheets/wide.css]
+
 markdown_extensions:
   - tables
   - pymdownx.highlight

@@ -73,7 +73,7 @@ def test_the_tutorials_run_gets_a_scaling_plot(tmp_path):
 
 
 def test_the_readmes_training_commands_run(tmp_path):
-    lines = re.findall(r"^(.*hpc-fl train .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^(?:mpirun .*)?hpc-fl train .*", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert len(lines) == 3
     for number, line in enumerate(lines):
         execute([*line.split(), *SHORT, f"--run-dir={number}"], tmp_path)
