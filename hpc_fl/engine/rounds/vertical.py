@@ -272,7 +272,7 @@ class VerticalRounds(Rounds):
             target_scores = score_targets(self.targets, outputs, self._test_y, known_people(self.test))
             metrics = None
             if self.metrics is not None:
-                self.metrics.observe(outputs, loss.labels_of(self._test_y))
+                self.metrics.observe(outputs, self._test_y)
                 metrics = self.metrics.compute()
             message = json.dumps((*scores_of(table), target_scores, metrics)).encode()
 

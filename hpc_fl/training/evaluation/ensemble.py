@@ -84,7 +84,7 @@ class EnsembleEvaluator(Evaluator):
         metrics = None
         if self.metrics is not None:
             self.metrics.replicated = True
-            self.metrics.observe(ensemble_outputs, self.loss.labels_of(y))
+            self.metrics.observe(ensemble_outputs, y)
             metrics = self.metrics.compute()
 
         # Combine the ranks' sums, and the spreads over the parties and over the members.

@@ -172,7 +172,7 @@ class Measure:
             labels = loss.labels_of(targets)
             sums[1:] += _accuracy_and_f1_terms(loss, outputs, labels).sum(0) * labels[0].numel()
         if observe is not None:
-            observe(outputs, loss.labels_of(targets))
+            observe(outputs, targets)
 
     def samples(self, x: Tensor, y: Tensor, observe: Observer | None = None) -> Values:
         """Return each sample's numerator and denominator (n, 3, 2) of loss, accuracy and F1.
@@ -189,7 +189,7 @@ class Measure:
             terms.append(score_terms(self._loss, outputs, targets))
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             if observe is not None:
-                observe(outputs, self._loss.labels_of(targets))
+                observe(outputs, targets)
             start += len(outputs)
         table: Values = torch.cat(terms).cpu().numpy()
         return table

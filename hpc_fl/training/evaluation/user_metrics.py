@@ -280,7 +280,8 @@ class UserMetrics:
             if name:
                 raise HpcFlError(
                     f"metric {name!r} failed ({reason}). A metric gets CPU tensors (outputs, targets), for "
-                    "classes logits (n, C) and labels (n,), and returns a number or a mapping of numbers."
+                    "classes logits (n, C) and labels (n,), and returns a number or a mapping of numbers. If "
+                    "collate_fn mixes the labels, as MixUp does, give from_torch a plain test_collate_fn."
                 ) from error
         return [value for value, _, _ in replies]
 

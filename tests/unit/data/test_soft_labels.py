@@ -1,5 +1,7 @@
 """MixUp and other soft labels, and the collate function and the batch size of test samples."""
 
+from functools import partial
+
 import pytest
 import torch
 from laws.torch_data import TRAINING, Net, Points, Stream, fit, open_session, same
@@ -236,24 +238,17 @@ def test_the_batch_size_of_evaluation_limits_samples_in_memory_and_leaves_traini
     assert same(session, fit(data, tmp_path / "b"))
 
 
-@pytest.mark.parametrize("in_samples", [False, True])
-@pytest.mark.parametrize("loss", ["cross_entropy", "mse"])
-def test_a_metric_gets_the_likeliest_class_only_if_soft_targets_are_classes(loss, in_samples, tmp_path):
-    seen = []
+def test_a_metric_that_fails_on_soft_targets_is_told_of_test_collate_fn(tmp_path):
+    def error_rate(outputs, labels):
+        return float((outputs.argmax(1) != labels.view(len(outputs))).float().mean())
 
-    def metric(_outputs, targets):
-        seen.append(targets)
-        return 0.0
-
-    x, soft = as_one_hot([TEST[row] for row in range(7)])
-    if in_samples:
-        samples = list(zip(x, soft, strict=True))
-        data = from_torch(samples, samples, on_demand=False)
-    else:
-        data = from_torch(TEST, TEST, collate_fn=as_one_hot)
-    settings = config(rounds=1, parties=1, partition="shuffle", training=TRAINING | {"loss": loss})
-    hpc_fl.train(settings, model=Net, dataset=data, metrics={"seen": metric}, run_dir=tmp_path)
-    torch.testing.assert_close(seen[-1], TEST_LABELS if loss == "cross_entropy" else soft)
+    settings = config(rounds=1, parties=1, partition="shuffle", training=TRAINING)
+    train = partial(hpc_fl.train, settings, model=Net, metrics={"errors": error_rate})
+    with pytest.raises(hpc_fl.errors.HpcFlError, match="test_collate_fn"):
+        train(dataset=from_torch(TEST, TEST, collate_fn=as_one_hot), run_dir=tmp_path / "mixed")
+    plain = from_torch(TEST, TEST, collate_fn=as_one_hot, test_collate_fn=default_collate)
+    result = train(dataset=plain, run_dir=tmp_path / "plain")
+    assert result.metrics["errors"] == pytest.approx(1 - result.accuracy)
 
 
 def test_the_users_function_gets_the_test_sets_own_batches(tmp_path):
