@@ -99,7 +99,7 @@ def test_the_share_in_the_header_is_that_of_a_large_payload(block, codec):
 
 
 def test_the_table_of_the_manual_has_the_defaults():
-    page = (Path(__file__).parents[4] / "docs/algorithms/codecs.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/compatibility.md").read_text()
     table = page.split("## What each interface gets")[1].split("\n## ")[0]
     cells = [line.split(" | ")[2:4] for line in table.splitlines() if line.startswith("| ")][1:]
     assert cells == [
