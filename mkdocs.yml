@@ -185,5 +185,6 @@ nav:
       - contributing.md
       - development/panel.md
       - development/targets.md
+      - development/experiments.md
       - development/netlab.md
       - changelog.md
