@@ -1,5 +1,5 @@
 #!/bin/bash
-# Measure strong and weak scaling on this job's nodes: allreduce and gossip, each dense, with top-k and with 1-bit.
+# Measure strong and weak scaling on this job's nodes: allreduce and gossip, each dense and with fourbit, topk and onebit.
 #
 #   sbatch -N 8 --ntasks-per-node=8 slurm/scaling.sbatch [CONFIG.yaml] [exchange.levels=2 total=256 ...]
 #   sbatch -N 4 --ntasks-per-node=2 --gpus-per-node=4 -c 8 slurm/scaling.sbatch CONFIG.yaml parallel.stages=2

@@ -59,7 +59,7 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "parties": ("2", "Parties per rank in weak scaling. If given, also the default of total."),
         "total": ("", "Parties in strong scaling (default: as configured; for the MLP, 4 per rank or 16)."),
         "params": ("1e6", "Approximate parameter counts of the MLP."),
-        "codec": ("", "Values of exchange.codec (default: identity, topk, onebit and the configured one)."),
+        "codec": ("", "Values of exchange.codec (default: identity, fourbit, topk, onebit and your own)."),
         "collective": ("auto", "Values of exchange.collective."),
         "topology": ("", "Gossip graphs; none is allreduce (default: none, and the configured one or ring)."),
         "link": ("none", "Link rates of a virtual cluster, such as 1gbit; none uses plain mpirun."),

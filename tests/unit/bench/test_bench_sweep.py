@@ -95,11 +95,11 @@ def run(words=""):
         return list(csv.DictReader(file))
 
 
-def test_the_plain_command_draws_both_scalings_of_six_exchanges(jobs, monkeypatch, capsys):
+def test_the_plain_command_draws_both_scalings_of_eight_exchanges(jobs, monkeypatch, capsys):
     figures = {}
     monkeypatch.setattr(canvas, "save_figure", lambda figure, path: figures.update({path.name: figure}))
     rows = run()
-    assert len({(row["scaling"], row["ranks"], row["codec"], row["topology"]) for row in rows}) == 24
+    assert len({(row["scaling"], row["ranks"], row["codec"], row["topology"]) for row in rows}) == 32
     assert {(row["scaling"], float(row["speed_up"]), float(row["efficiency"])) for row in rows[1::2]} == {
         ("strong", 16 / 9, 8 / 9),
         ("weak", 4 / 3, 2 / 3),
@@ -109,7 +109,7 @@ def test_the_plain_command_draws_both_scalings_of_six_exchanges(jobs, monkeypatc
     exchanges = [
         f"{how}, {by}"
         for how, ratio in (("allreduce", 1), ("gossip (ring)", 5))
-        for by in ("dense", f"top-k {ratio}%", "1-bit")
+        for by in ("dense", "fourbit", f"top-k {ratio}%", "1-bit")
     ]
     legends = [[text.get_text() for text in legend.texts] for legend in figure.legends]
     assert legends == [[*exchanges, "measured", "predicted", "ideal"], list(PARTS)]
@@ -214,11 +214,12 @@ def test_configured_options_reach_the_exchanges_that_can_use_them(jobs, curves, 
     run(f"own.yaml scaling=strong ranks=8 exchange.levels=2 exchange.topology=exponential {codec}")
     assert [curve.label for curve in curves] == [
         "allreduce, dense",
+        "allreduce, fourbit, two levels",
         "allreduce, top-k 5%, two levels",
         "allreduce, 1-bit, two levels",
-        *(f"gossip (exponential), {codec}" for codec in ("dense", "top-k 5%", "1-bit")),
+        *(f"gossip (exponential), {codec}" for codec in ("dense", "fourbit", "top-k 5%", "1-bit")),
     ]
-    assert [config.exchange.levels for _, config in jobs] == [1, 2, 2, 1, 1, 1]
+    assert [config.exchange.levels for _, config in jobs] == [1, 2, 2, 2, 1, 1, 1, 1]
     assert "exchange.levels does not apply to: allreduce, dense; gossip" in capsys.readouterr().err
 
 

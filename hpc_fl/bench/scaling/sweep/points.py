@@ -11,14 +11,14 @@ from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.comm.launch.hosts import slurm_tasks
 from hpc_fl.comm.runtime import available_cores
-from hpc_fl.compression.four_bits import short_name
+from hpc_fl.compression.four_bits import FOUR_BITS, short_name
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.errors import ConfigError
 
 Series = tuple[str, list[Point]]
 """A label, and the points that differ only in their ascending numbers of ranks."""
-_CODECS: Final = {"identity": "dense", "topk": "top-k", "onebit": "1-bit"}
+_CODECS: Final = {"identity": "dense", FOUR_BITS: FOUR_BITS, "topk": "top-k", "onebit": "1-bit"}
 """The codecs that are compared by default, with their labels."""
 _STRONG_PARTIES: Final = 4
 """The built-in run's parties per rank in its largest job. More than one leaves room for a prediction."""
