@@ -275,7 +275,7 @@ def clock(text: str) -> float:
 def test_predictions_match_published_runs(run: str, reported: float, factor: float) -> None:
     """By the command lines of docs/cluster/prediction.md, which also say what was assumed."""
     page = (ROOT / "docs" / "cluster" / "prediction.md").read_text().replace("\\\n", "")
-    (line,) = re.findall(rf"^hpc-fl predict (.*# {run})$", page, re.MULTILINE)
+    (line,) = re.findall(rf"^# {run}\nhpc-fl predict (.*)$", page, re.MULTILINE)
     words = [
         str(ROOT / word) if word.startswith("configs/") else word for word in shlex.split(line, comments=True)
     ]
