@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, Section, one_of
+from hpc_fl.config.yaml_loader import Text
 from hpc_fl.core.limits import Count, Fraction, NotNegative, Positive
 
 

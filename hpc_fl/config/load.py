@@ -14,7 +14,6 @@ from pydantic import BaseModel, ValidationError
 
 from hpc_fl.config.data import DIVISION, unset_division, with_private_partition
 from hpc_fl.config.hints import key_hint, value_hint
-from hpc_fl.config.numbers import read_value
 from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import Custom, expand, name_of, sections_in
@@ -22,6 +21,7 @@ from hpc_fl.config.stored import upgrade_config
 from hpc_fl.config.surprises import surprising_rates
 from hpc_fl.config.torch_names import then_allowed
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
+from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.errors import ConfigError, few
 
 Model = TypeVar("Model", bound=BaseModel)

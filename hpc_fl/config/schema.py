@@ -12,12 +12,12 @@ from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
 from hpc_fl.config.elastic import Elastic
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.numbers import Text
 from hpc_fl.config.privacy import Budget
 from hpc_fl.config.section import FunctionName, Section
 from hpc_fl.config.strategies import FedAvg, Strategy
 from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
+from hpc_fl.config.yaml_loader import Text
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.limits import MOST_ROUNDS, Count, NotNegative, Parts, Positive, Share
 

@@ -16,7 +16,7 @@ from pydantic import (
 )
 
 from hpc_fl.config.functions import FUNCTION_NAME
-from hpc_fl.config.numbers import AnyValue
+from hpc_fl.config.yaml_loader import AnyValue
 
 
 class Section(BaseModel):

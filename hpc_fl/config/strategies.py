@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 from pydantic import create_model
 
-from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, one_of
+from hpc_fl.config.yaml_loader import Text
 from hpc_fl.strategies.specs import SPECS, StrategySpec
 
 

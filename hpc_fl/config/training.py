@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 from pydantic import BeforeValidator, ConfigDict, Field, model_serializer, model_validator
 
 from hpc_fl.config.functions import FUNCTION_NAME
-from hpc_fl.config.numbers import AnyValue
 from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import CYCLIC_SCHEDULES, FUNCTION_ARGUMENTS, check_options
+from hpc_fl.config.yaml_loader import AnyValue
 from hpc_fl.core.limits import Count, Fraction, Positive, Share, Steps
 
 FROM_PYTHON: Final = "python"

@@ -5,7 +5,7 @@ and take the same decision. A worker whose host may be at fault drops out. If th
 recurs before the round has ended, the cause has moved with the work, and the run ends.
 
 A generation is one fixed group of workers. A "fault" is the loss of a worker or a link, and an "error" is an
-exception of a worker's own. A worker that has ever committed a round is a veteran, and any other a newcomer.
+exception of a worker's own. A newcomer is a worker that has never committed a round.
 """
 
 from __future__ import annotations
@@ -167,10 +167,10 @@ class Failures:
         if any(report.kind in recurring or report.is_misconfigured for report in reports):
             return []
 
-        veterans = sum(report.tried for report in reports)
+        members = sum(report.tried for report in reports)
         spares = min(report.spares for report in reports)
-        entering = spares + len(reports) - veterans  # the spares and the newcomers
-        return suspects if self.membership.can_continue(veterans - len(suspects), veterans, entering) else []
+        entering = spares + len(reports) - members  # the spares and the newcomers
+        return suspects if self.membership.can_continue(members - len(suspects), members, entering) else []
 
     def _drop(
         self, transport: Transport, generation: Generation, ranks: list[int], error: Exception | None

@@ -38,7 +38,7 @@ class AdaptiveClip:
         expected: The expected number of parties in a round, by which noisy votes are divided.
         quantile: The share of updates that should stay unclipped.
         multiplier: The multiplier of the noise that follows, or 0 without noise. The votes then get noise,
-            and the updates get :attr:`more`, so that both together cost what the multiplier does.
+            and the updates' noise grows by :attr:`noise_factor`, so that both cost what the multiplier does.
 
     Attributes:
         votes: The votes (B,) of the parties in the last call of :meth:`per_party`.
@@ -62,9 +62,14 @@ class AdaptiveClip:
         return max(self.expected / _PARTIES_PER_STD, self.multiplier) if self.multiplier else 0.0
 
     @property
-    def more(self) -> float:
+    def noise_factor(self) -> float:
         """The factor on the noise of the updates that pays for the votes (theorem 1 of the paper)."""
         return 1 / sqrt(1 - (self.multiplier / (2 * self.vote_std)) ** 2) if self.multiplier else 1.0
+
+    @property
+    def more(self) -> float:
+        """The older name of :attr:`noise_factor`, which is kept for compatibility."""
+        return self.noise_factor
 
     @torch.no_grad()
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:

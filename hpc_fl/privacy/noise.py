@@ -76,7 +76,7 @@ class Noise:
     @property
     def norm(self) -> float:
         """The bound on one party's contribution, including its vote on an adaptive norm."""
-        return self.clip.norm * (self.clip.more if isinstance(self.clip, AdaptiveClip) else 1.0)
+        return self.clip.norm * (self.clip.noise_factor if isinstance(self.clip, AdaptiveClip) else 1.0)
 
     @property
     def deviation(self) -> float:

@@ -109,6 +109,7 @@ PATHS: Final[dict[str, str]] = {
     "collectives.sign_batch": "collectives.row_coders",
     "collectives.two_levels": "collectives.node_sum",
     "comm.membership.protocol": "comm.membership_protocol",
+    "config.numbers": "config.yaml_loader",
     "data.files": "tables.datasets",
     "data.preprocessing": "tables.preprocessing.preprocessor",
     "data.tables": "tables.readers",

@@ -87,21 +87,26 @@ class FeedbackDelay:
     interface: Interface
 
     @property
+    def _spec(self) -> Spec | type[Spec]:
+        """The codec's declared properties, or their defaults without a codec."""
+        return Spec if self.codec is None else self.codec
+
+    @property
     def is_long(self) -> bool:
         """Whether so large a part of each update waits that momentum needs the correction."""
-        return self.has_residuals and bool(getattr(self.codec, "coarse", None))
+        return self.has_residuals and bool(self._spec.coarse)
 
     @property
     def is_unknown(self) -> bool:
         """Whether updates wait in a residual, and the codec does not declare whether it is coarse."""
-        return self.has_residuals and getattr(self.codec, "coarse", None) is None
+        return self.has_residuals and self._spec.coarse is None
 
     def extrapolation(self, strategy: Strategy, *, local_is_adaptive: bool) -> float:
         """Return the rounds by which the server step of ``strategy`` should extrapolate."""
         if not self.is_long:
             return 0.0
         # 1-bit delays nearly every element, and an adaptive optimiser bounds its steps, so none overshoots.
-        is_safe = local_is_adaptive and getattr(self.codec, "scales_signs", False)
+        is_safe = local_is_adaptive and self._spec.scales_signs
         return min(_EXTRAPOLATION, inf if is_safe else strategy.longest_lookahead())
 
     def guard(
@@ -121,7 +126,7 @@ class FeedbackDelay:
         if self.is_unknown and not always:
             text += " If your codec loses as much as 1-bit, declare coarse = True in its class."
 
-        sparse = getattr(self.codec, "selects", False)
+        sparse = self._spec.selects
         options = _SPARSE_UPDATES if sparse and period != PER_STEP.period else {}
         return OscillationGuard(lambda: warn(text), sparse=sparse, **options)
 
@@ -131,14 +136,14 @@ class FeedbackDelay:
         """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
         if not self.is_long:
             return
-        codec = getattr(self.codec, "name", "")
+        codec = getattr(self.codec, "name", "")  # A user's codec may have none.
         local = "Adam" if local_is_adaptive else "SGD"
 
         lacks_step_ahead = (strategy, local) == _NEEDS_STEP_AHEAD and not starts_ahead
-        if lacks_step_ahead and getattr(self.codec, "rotates_by_round", False):
+        if lacks_step_ahead and self._spec.rotates_by_round:
             yield (
                 f"this run has no step-ahead error feedback, without which rotated 1-bit cost {strategy} "
-                f"with local {local} up to 21 points in our benchmark. Use {self.interface.four_bits}."
+                f"with local {local} over 20 points in our benchmark. Use {self.interface.four_bits}."
             )
 
         remedy = self.interface.four_bits

@@ -1,4 +1,8 @@
-"""Keeping a script's references to parameters valid across a run that splits its module."""
+"""Wrappers of a user's model function that undo what a run with a split does to the module.
+
+:class:`OriginalParameters` keeps a script's references to parameters valid after the run. :func:`repeatable`
+and :func:`with_initial_values` serve elastic recovery, which calls the model function again.
+"""
 
 from __future__ import annotations
 
@@ -96,14 +100,16 @@ def with_initial_values(factory: Factory | None) -> Factory | None:
     """Wrap a model function so that layers that it returns again have their first values again."""
     if factory is None or isinstance(factory, nn.Module):
         return factory
-    first: list[InitialValues] = []
+    initial_values: InitialValues | None = None
 
     def make() -> nn.Module:
+        nonlocal initial_values
         module = factory()
-        if isinstance(module, nn.Module) and first:
-            first[0].restore(module)
-        elif isinstance(module, nn.Module):
-            first.append(InitialValues(module))
+        if isinstance(module, nn.Module):
+            if initial_values is None:
+                initial_values = InitialValues(module)
+            else:
+                initial_values.restore(module)
         return module
 
     return make

@@ -21,7 +21,7 @@ from hpc_fl.compression.four_bits import FOUR_BITS
 from hpc_fl.config import Config
 from hpc_fl.config.barrier import describe_barrier
 from hpc_fl.config.load import make_section
-from hpc_fl.config.numbers import read_value
+from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.telemetry.units import format_seconds
 from hpc_fl.errors import ConfigError

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import yaml
 
-from hpc_fl.config.numbers import NumberWithText, read_value
 from hpc_fl.config.yaml_limits import YamlLimitError
+from hpc_fl.config.yaml_loader import NumberWithText, read_value
 from hpc_fl.errors import ConfigError
 
 _RANGE: Final = re.compile(r"(-?\d+)\.\.(-?\d+)")

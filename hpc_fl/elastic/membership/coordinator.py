@@ -44,7 +44,7 @@ class Coordinator:
         ranks: The number of workers that found the run. They have the slots 0 to ``ranks`` - 1.
         rules: The limits of the run.
         say: Receives a line for the user about each change of the group.
-        spares: The number of spares that start with the founders, in the next slots.
+        spares: The number of spares that start with the initial workers, in the next slots.
 
     Attributes:
         ticket: Admits workers to the run.
@@ -227,7 +227,7 @@ class Coordinator:
                 if connection.slot == slot and code < 0:
                     self._admission.drop(connection)
             if not group.announcement.generation:
-                group.unfounded.add(slot)
+                group.lost_at_start.add(slot)
                 # Shells report a signal as 128 + N, and ssh fails with 255.
                 if slot < self._ranks and code != EXIT_RESUME and (0 < code <= 128 or code == 255):
                     group.end = RunEnd(code, f"worker{slot} exited with code {code} before the run began")

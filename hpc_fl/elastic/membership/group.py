@@ -2,11 +2,11 @@
 
 ::
 
-    starting --all founders wait--> running --a worker or link is lost, or newcomers enter--> broken
-                                       ^------------- a quorum of the survivors waits -----------+
+    starting --all initial workers wait--> running --a worker or link is lost, or newcomers enter--> broken
+                                              ^------------- a quorum of the survivors waits -----------+
 
-A generation is one fixed group of workers, and the founders are the workers that were started for the first.
-A "side" is a set of workers that all answer each other's pings.
+A generation is one fixed group of workers, and the initial workers are those that were started for the first.
+A partition is a set of workers that all answer each other's pings.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from hpc_fl.comm.membership_protocol import Announcement, Contact, Rules, Status
-from hpc_fl.elastic.membership.quorum import extend, has_quorum, largest_side
+from hpc_fl.elastic.membership.quorum import extend, has_quorum, largest_partition
 from hpc_fl.errors import EXIT_FAILURE, EXIT_RESUME, listed
 
-_MOST_STRIKES: Final = 3
+_MOST_FAILED_ATTEMPTS: Final = 3
 """The run fails when this many generations in a row have failed to connect, or to end a round in time."""
 _MOST_REGROUPINGS: Final = 10
 """The run fails when it regroups so often without a new round, although no worker exits or is added."""
@@ -61,16 +61,16 @@ class Group:
     """Decides on the generations of a run. Times are seconds on the coordinator's clock, from 0.
 
     Args:
-        ranks: The number of founders, and the size at which spares keep the group.
+        ranks: The number of initial workers, and the size at which spares keep the group.
         rules: The limits of the run.
         say: Receives a line about each change.
-        spares: The number of spares that start with the founders.
+        spares: The number of spares that start with the initial workers.
 
     Attributes:
         peers: The admitted workers that have not exited, by id.
         announcement: The newest generation and its state.
         end: The exit code and the reason, if the run cannot continue.
-        unfounded: The slots whose processes were lost before the first generation.
+        lost_at_start: The slots whose processes were lost before the first generation.
         failed: The slots that have exited with the code of an uncaught exception since the last round.
         refused: Workers to be sent away, with the reason for each. The caller removes the entries.
     """
@@ -79,7 +79,7 @@ class Group:
         self.peers: dict[int, Peer] = {}
         self.announcement = Announcement()
         self.end: RunEnd | None = None
-        self.unfounded: set[int] = set()
+        self.lost_at_start: set[int] = set()
         self.refused: dict[int, str] = {}
         self.failed: set[int] = set()
         self._ranks = ranks
@@ -93,14 +93,14 @@ class Group:
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
         self._member_slots: set[int | None] = set()
-        self._strikes = 0
+        self._failed_attempts = 0
         self._regroupings = 0
 
     @property
     def starters(self) -> int:
-        """The number of founders and spares that were not lost before the first generation."""
+        """The number of initial workers and spares that were not lost before the first generation."""
         launched = self._ranks + self._spares
-        return launched - sum(slot < launched for slot in self.unfounded)
+        return launched - sum(slot < launched for slot in self.lost_at_start)
 
     def hear(self, id_: int, status: Status, now: float) -> None:
         """Take note of a worker's heartbeat."""
@@ -115,7 +115,8 @@ class Group:
             self._committed = current.members
             self._progress = now
             if advanced:
-                self._strikes = self._regroupings = 0
+                self._failed_attempts = 0
+                self._regroupings = 0
                 self.failed &= self._member_slots  # A heartbeat may arrive after a later exit.
 
         peer.arrived = min(peer.arrived, now) if status.waiting else inf
@@ -143,31 +144,31 @@ class Group:
         ]
 
     def _form_first_generation(self) -> None:
-        """Form the first generation once every founder waits. After ``wait``, half of them are enough."""
-        # While `patient`, keep waiting until all founders that have not exited are ready and hear each other.
+        """Form the first generation once all initial workers wait. After ``wait``, half are enough."""
+        # Until the time is up, wait for all living initial workers to be ready and to hear each other.
         slots = {peer.slot: id_ for id_, peer in self.peers.items() if self._is_ready(id_)}
         ready = [slots[slot] for slot in range(self._ranks) if slot in slots]
-        wanted = len(set(range(self._ranks)) - self.unfounded)
-        patient = self._now - self._first_contact < self._rules.wait
-        if patient and len(ready) < wanted:
+        wanted = len(set(range(self._ranks)) - self.lost_at_start)
+        may_wait = self._now - self._first_contact < self._rules.wait
+        if may_wait and len(ready) < wanted:
             return
-        side = self._largest_side(ready)
-        if patient and len(side) < wanted:
+        partition = self._largest_partition(ready)
+        if may_wait and len(partition) < wanted:
             return
-        members = self._with_newcomers([id_ for id_ in ready if id_ in side])
-        if patient and len(members) < min(self._ranks, self.starters):
-            return  # The spare of a lost founder is still starting.
+        members = self._with_newcomers([id_ for id_ in ready if id_ in partition])
+        if may_wait and len(members) < min(self._ranks, self.starters):
+            return  # The spare of a lost initial worker is still starting.
 
         if 2 * len(members) >= self._ranks and len(members) >= self._rules.min_ranks:
             # Rank 0 checks a resumed run against its folder, which a replaced host lacks.
             self._announce(sorted(members, key=lambda id_: -self.peers[id_].status.saved))
             self._committed = self.announcement.members
-        elif not patient or 2 * len(members) < self._ranks:
+        elif not may_wait or 2 * len(members) < self._ranks:
             advice = "Check that every host can start hpc-fl and reach the launcher, or raise elastic.wait."
-            if len(side) < len(ready):
+            if len(partition) < len(ready):
                 advice = "The hosts must reach each other over UDP and TCP. Check comm.interface."
             self.end = RunEnd(
-                EXIT_FAILURE, f"only {len(side)} of {self._ranks} workers have started. {advice}"
+                EXIT_FAILURE, f"only {len(partition)} of {self._ranks} workers have started. {advice}"
             )
 
     def _watch(self) -> None:
@@ -177,7 +178,7 @@ class Group:
         broken = any(self._is_lost(id_) or self.peers[id_].status.left >= current.generation for id_ in ids)
         if not broken and self._now - self._progress > self._rules.round_timeout:
             broken = True
-            self._strike(
+            self._count_failed_attempt(
                 f"no round has ended within elastic.round_timeout={self._rules.round_timeout:g} s. Raise it."
             )
         joining = not broken and len(self._with_newcomers(ids)) > len(ids)
@@ -200,18 +201,19 @@ class Group:
 
         # The candidates are the ready workers of the last generation, and of the last one that committed.
         committed = [member.id for member in self._committed]
-        veterans = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
-        side = self._largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived))
-        if side.issuperset(previous) and self._could_not_connect(previous, committed):
+        candidates = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
+        partition = self._largest_partition(sorted(candidates, key=lambda id_: self.peers[id_].arrived))
+        if partition.issuperset(previous) and self._could_not_connect(previous, committed):
             return
 
-        members = self._with_newcomers([id_ for id_ in dict.fromkeys(previous + committed) if id_ in side])
-        if has_quorum(side, committed, previous) and len(members) >= self._rules.min_ranks:
+        survivors = [id_ for id_ in dict.fromkeys(previous + committed) if id_ in partition]
+        members = self._with_newcomers(survivors)
+        if has_quorum(partition, committed, previous) and len(members) >= self._rules.min_ranks:
             self._report(members)
             self._count_regrouping(previous, members)
             self._announce(members)
         else:
-            self._wait_for_workers(len(side.intersection(committed)), len(members))
+            self._wait_for_workers(len(partition.intersection(committed)), len(members))
 
     def _count_regrouping(self, previous: Sequence[int], members: Sequence[int]) -> None:
         """End a run whose workers keep being lost and coming back. Exits and additions end by themselves."""
@@ -234,14 +236,14 @@ class Group:
         if problem and newcomers:  # The others have connected before, so the newcomers are blamed.
             self.refused |= dict.fromkeys(newcomers, problem)
         elif problem:
-            self._strike(problem)
+            self._count_failed_attempt(problem)
         return bool(self.refused) or self.end is not None
 
-    def _strike(self, problem: str) -> None:
+    def _count_failed_attempt(self, problem: str) -> None:
         """Count a failed generation, and end the run after too many in a row."""
-        self._strikes += 1
-        if self._strikes >= _MOST_STRIKES:
-            self.end = RunEnd(EXIT_FAILURE, f"in {_MOST_STRIKES} attempts, {problem}")
+        self._failed_attempts += 1
+        if self._failed_attempts >= _MOST_FAILED_ATTEMPTS:
+            self.end = RunEnd(EXIT_FAILURE, f"in {_MOST_FAILED_ATTEMPTS} attempts, {problem}")
 
     def _wait_for_workers(self, survivors: int, available: int) -> None:
         """Say once that workers are lacking, and end the run if no more can come or the wait is over.
@@ -297,12 +299,15 @@ class Group:
     def _report(self, ids: Sequence[int]) -> None:
         before = {member.id: member for member in self.announcement.members}
         after = set(ids)
-        changes = [f"{member.name} {self._fate(id_)}" for id_, member in before.items() if id_ not in after]
+        changes = []
+        for id_, member in before.items():
+            if id_ not in after:
+                changes.append(f"{member.name} {self._why_absent(id_)}")
         changes += [f"{self.peers[id_].contact.name} joins" for id_ in ids if id_ not in before]
         if changes:
             self._say(f"{listed(changes)}; continuing with {len(ids)} ranks")
 
-    def _fate(self, id_: int) -> str:
+    def _why_absent(self, id_: int) -> str:
         if id_ not in self.peers:
             return "has exited"
         if self._is_lost(id_):
@@ -320,8 +325,8 @@ class Group:
             return False
         return peer.status.left >= self.announcement.generation
 
-    def _largest_side(self, ids: Sequence[int]) -> set[int]:
-        """Return :func:`largest_side`, in which only the workers with a cut link need to be compared."""
+    def _largest_partition(self, ids: Sequence[int]) -> set[int]:
+        """Return :func:`largest_partition`, in which only the workers with a cut link need to be compared."""
         cut: defaultdict[int, set[int]] = defaultdict(set)
         among = set(ids)
         newest = max(ids, default=0)
@@ -334,7 +339,7 @@ class Group:
                 cut[worker].add(other)
                 cut[other].add(worker)
         affected = [id_ for id_ in ids if id_ in cut]
-        return among.difference(affected) | largest_side(
+        return among.difference(affected) | largest_partition(
             affected, lambda worker, other: other not in cut[worker]
         )
 

@@ -8,7 +8,7 @@ from typing import Final
 Linked = Callable[[int, int], bool]
 """Tells whether two workers, given by id, hear each other."""
 _MOST_SEEDS: Final = 64
-"""The number of best linked workers from which a side is grown."""
+"""The number of best linked workers from which a partition is grown."""
 
 
 def extend(group: Sequence[int], candidates: Iterable[int], linked: Linked) -> list[int]:
@@ -20,11 +20,11 @@ def extend(group: Sequence[int], candidates: Iterable[int], linked: Linked) -> l
     return list(chosen)
 
 
-def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
+def largest_partition(arrived: Sequence[int], linked: Linked) -> set[int]:
     """Return a largest set of workers that all hear each other, found greedily.
 
     Args:
-        arrived: The workers in the order in which they reached the store, which decides between equal sides.
+        arrived: The workers in the order in which they reached the store, which breaks ties.
         linked: The links that work.
     """
     # For each worker, the others to which its link does not work.
@@ -38,8 +38,8 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
     bit = {worker: 1 << place for place, worker in enumerate(order)}
     excluded = {worker: sum(map(bit.__getitem__, cut[worker])) for worker in arrived}
 
-    def side_of(seed: int) -> int:
-        """Grow a side from ``seed`` by adding the best linked worker that hears all chosen so far."""
+    def partition_of(seed: int) -> int:
+        """Grow a partition from ``seed`` by adding the best linked worker that hears all chosen so far."""
         all_bits = (1 << len(order)) - 1
         chosen = bit.get(seed, 0)
         candidates = all_bits & ~excluded[seed] & ~chosen
@@ -50,7 +50,7 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
             candidates &= ~best_bit & ~excluded[best_worker]
         return chosen
 
-    # Workers with the same cut links lead to the same side.
+    # Workers with the same cut links lead to the same partition.
     best_linked_first = sorted(arrived, key=lambda worker: len(cut[worker]))
     distinct_cuts = list({excluded[worker]: None for worker in best_linked_first})
     seeds = []
@@ -60,15 +60,16 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
             cuts_to_try.remove(excluded[worker])
             seeds.append(worker)
 
-    # Of equal sides, max takes that of the earliest seed. A worker without a cut link is on every side.
-    side = max(map(side_of, seeds), key=int.bit_count, default=0)
-    return {worker for worker in arrived if worker not in bit or side & bit[worker]}
+    # In a tie, max takes the earliest seed. A worker without a cut link is in every partition.
+    partition = max(map(partition_of, seeds), key=int.bit_count, default=0)
+    return {worker for worker in arrived if worker not in bit or partition & bit[worker]}
 
 
-def has_quorum(side: Collection[int], committed: Collection[int], previous: Collection[int]) -> bool:
-    """Return whether ``side`` may form the next generation.
+def has_quorum(partition: Collection[int], committed: Collection[int], previous: Collection[int]) -> bool:
+    """Return whether ``partition`` may form the next generation.
 
     It needs at least half of the last group that committed. It also needs a worker of the previous
     generation, which cannot commit without that worker. Of two halves, only the first gets a generation.
     """
-    return 2 * len(set(side) & set(committed)) >= len(committed) and not set(side).isdisjoint(previous)
+    workers = set(partition)
+    return 2 * len(workers & set(committed)) >= len(committed) and not workers.isdisjoint(previous)

@@ -90,12 +90,13 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
     # Two numbers may count the nodes and the edges, or be an edge that happens to have those values.
     if first != [str(len(nodes)), str(len(rest))]:
         return lines
-    size_if_edge = len(nodes | set(first))
+    fits_as_edge = size == len(nodes | set(first))
+    fits_as_counts = size == len(nodes)
     # The expected size decides if it fits only one of the two readings.
-    if size == size_if_edge != len(nodes):
+    if fits_as_edge and not fits_as_counts:
         return lines
     # Otherwise they are taken as counts if the list has at least as many edges as nodes.
-    if len(rest) >= len(nodes) or size == len(nodes) != size_if_edge:
+    if len(rest) >= len(nodes) or (fits_as_counts and not fits_as_edge):
         return rest
     raise TopologyError(
         f"{name}, line {number}: {' '.join(first)} could be an edge, or the numbers of nodes and edges. Put "

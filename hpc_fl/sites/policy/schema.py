@@ -9,8 +9,8 @@ from typing import Annotated
 from pydantic import Field, model_validator
 
 from hpc_fl.config.load import make_section, read_yaml
-from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Section
+from hpc_fl.config.yaml_loader import Text
 from hpc_fl.core.filesystem import expand_home
 from hpc_fl.core.limits import Count, Positive
 from hpc_fl.errors import ConfigError

@@ -14,8 +14,8 @@ from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config, dump_config, load_config, make_config
 from hpc_fl.config.exchange import ExchangeSection, GossipSection
 from hpc_fl.config.load import sections_in
-from hpc_fl.config.numbers import read_value
 from hpc_fl.config.section import Custom, Named, name_of
+from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.training import RULES
 

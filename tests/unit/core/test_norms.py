@@ -1,4 +1,4 @@
-"""Norms and dot products over a whole model are right to 1e-4, and short ones keep torch's bits."""
+"""Norms of a whole model are right to 1e-4 and dot products to 3e-4, and short ones keep torch's bits."""
 
 import pytest
 import torch
@@ -16,7 +16,7 @@ def test_a_long_gradient_has_its_exact_norm_and_is_clipped_to_the_bound(layers):
     exact = float(LAYER.double().norm()) * layers**0.5
     assert float(l2_norm(gradient.view(layers, -1))) == pytest.approx(exact, rel=1e-4)
     # Up to four layers, the dot product is torch's own, whose error depends on the processor's BLAS kernel.
-    tolerance = 1e-3 if layers <= 4 else 1e-4
+    tolerance = 3e-4 if layers <= 4 else 1e-4
     assert float(dot(gradient, gradient)) == pytest.approx(exact**2, rel=tolerance)
     clip_rows_(gradient[None], 1.0)
     assert float(gradient[: len(LAYER)].double().norm()) * layers**0.5 == pytest.approx(1, rel=1e-4)

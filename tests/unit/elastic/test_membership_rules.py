@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from hpc_fl.comm.membership_protocol import Contact, Rules, Status
 from hpc_fl.elastic.membership.group import Group, Peer
-from hpc_fl.elastic.membership.quorum import has_quorum, largest_side
+from hpc_fl.elastic.membership.quorum import has_quorum, largest_partition
 
 RULES = Rules(silence=2, wait=30, round_timeout=100)
 
@@ -198,7 +198,7 @@ def test_two_disjoint_sides_never_both_get_a_generation(size):
 
 @given(st.sets(st.frozensets(st.integers(0, 5), min_size=2, max_size=2)), st.permutations(range(6)))
 def test_the_chosen_side_has_no_cut_link_and_cannot_grow(cut, arrived):
-    side = largest_side(arrived, lambda one, other: frozenset((one, other)) not in cut)
+    side = largest_partition(arrived, lambda one, other: frozenset((one, other)) not in cut)
     assert not any(link <= side for link in cut)
     assert all(any(link <= side | {other} for link in cut) for other in set(arrived) - side)
 
@@ -234,7 +234,7 @@ def test_workers_may_exit_one_after_the_other_within_a_round():
 @pytest.mark.parametrize("cut", [1, 100])
 def test_choosing_a_side_looks_at_each_link_once(cut):
     asked = count()
-    side = largest_side(range(256), lambda one, other: next(asked) >= 0 and (one < cut) == (other < cut))
+    side = largest_partition(range(256), lambda one, other: next(asked) >= 0 and (one < cut) == (other < cut))
     assert side == set(range(cut, 256))
     assert next(asked) <= 256**2
 

@@ -168,7 +168,7 @@ def test_adaptive_clipping_converges_to_the_median_norm() -> None:
         assert rows["update"].norm(dim=1).max() <= clip.norm * 1.0001
         clip.aggregate({})
     assert clip.norm == pytest.approx(5, abs=0.8)
-    assert clip.more > 1
+    assert clip.more == clip.noise_factor > 1
     state = clip.state()
     clip.norm = 1.0
     clip.restore(state)

@@ -39,13 +39,15 @@ def read(pattern: Path | str, **options: Any) -> LocalData:
 
 def who(*sources: Source | None) -> set[float]:
     """Return the people by a feature that shows them, whatever the codes say."""
-    index = {True: 2, False: 0}  # Declared features are sorted, and each has an indicator.
-    return {
-        float(value)
-        for one in sources
-        if one is not None
-        for value in one.rows(np.arange(len(one)))[0][:, index[one.shape == (4,)]]
-    }
+    people = set()
+    for source in sources:
+        if source is None:
+            continue
+        has_declared_features = source.shape == (4,)  # They are sorted, and each has an indicator.
+        person_column = 2 if has_declared_features else 0
+        features = source.rows(np.arange(len(source)))[0]
+        people.update(features[:, person_column].tolist())
+    return people
 
 
 @pytest.mark.parametrize("reading", READINGS)
