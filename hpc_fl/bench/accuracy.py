@@ -33,6 +33,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         if opts["rounds"]:
             rounds = opts.number("rounds")
         config = Path(opts["configs"]) / f"{name}.yaml"
+        if not config.exists():
+            raise ConfigError(f"{config}: not found; give the examples' folder with configs=FOLDER")
         runs = Runs(config, rounds, opts.number("ranks"), opts.numbers("seeds", 0))
         results = runs.each()
         yield [
@@ -76,7 +78,9 @@ class Runs:
             HpcFlError: If the run fails.
         """
         if not self.config.exists():
-            advice = "give the examples' folder with bench accuracy configs=FOLDER"
+            advice = "check the path"
+            if self.config.parent == CONFIGS:
+                advice = "only a checkout has the examples, so install one with pip install -e"
             raise ConfigError(f"{self.config}: not found; {advice}")
 
         with tempfile.TemporaryDirectory() as temporary:

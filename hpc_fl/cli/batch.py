@@ -42,9 +42,9 @@ Target = Annotated[
 
 @app.command(
     epilog=examples(
-        "submit configs/digits.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
-        "submit configs/digits.yaml --array 'seed=0..4'",
-        "submit configs/digits.yaml -N 5 --elastic --spares 1",
+        "submit my.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
+        "submit my.yaml --array 'seed=0..4'",
+        "submit my.yaml -N 5 --elastic --spares 1",
         "submit --doctor -N 2 --ntasks-per-node 4 --gpus-per-node 4",
     )
 )

@@ -24,7 +24,7 @@ PLOT = "Plot the round time against the number of ranks to this file (PNG or SVG
 SIMULATE = "Simulate round by round: stragglers=0.05,slowdown=3,jitter=0.1,lifetime=1e6,gossip=true or none."
 
 
-@app.command(epilog=examples("probe configs/digits.yaml -n 2"))
+@app.command(epilog=examples("probe my.yaml -n 2"))
 def probe(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
@@ -72,7 +72,7 @@ def _require_writable(output: Path) -> None:
         ) from error
 
 
-@app.command(epilog=examples("predict configs/digits.yaml -m machine.yaml -n 512 --nodes 64"))
+@app.command(epilog=examples("predict my.yaml -m machine.yaml -n 512 --nodes 64"))
 def predict(
     settings: Settings = None,
     ranks: Annotated[int, typer.Option("-n", "--ranks", help="The number of ranks, up to 100,000.")] = 16,

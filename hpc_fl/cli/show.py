@@ -167,6 +167,7 @@ def plan(
     console.print(memory.buffer_table())
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())
+    typer.echo("model and state: the first table's buffers, plus activations, temporaries and frozen weights")
     typer.echo(f"\n{memory.describe_checkpoints()}")
 
     try:
@@ -188,7 +189,7 @@ def plan(
             console.print(part)
 
 
-@app.command(epilog=examples("config configs/digits.yaml strategy=fedadam"))
+@app.command(epilog=examples("config my.yaml strategy=fedadam"))
 def config(settings: Settings = None) -> None:
     """Print the resolved configuration, with all defaults."""
     from hpc_fl.config import dump_config

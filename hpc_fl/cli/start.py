@@ -45,10 +45,10 @@ NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks
 @app.command(
     epilog=examples(
         "train",
-        "train configs/digits.yaml -n 4 rounds=50 exchange.codec=fourbit",
+        "train -n 4 rounds=50 exchange.codec=fourbit",
         "train --resume --run-dir runs/my-run",
-        "train configs/digits.yaml --elastic -H h1:1,h2:1,h3:1,h4:1 --spares 1",
-        "train configs/digits.yaml --array 'seed=0..4 strategy=fedavg,scaffold %2'",
+        "train my.yaml --elastic -H h1:1,h2:1,h3:1,h4:1 --spares 1",
+        "train my.yaml --array 'seed=0..4 strategy=fedavg,scaffold %2'",
         "train --join runs/my-run",
     )
 )

@@ -6,10 +6,37 @@ from itertools import accumulate
 from math import inf
 from typing import Final
 
-from hpc_fl.errors import ModelError, TraceError
+from torch import nn
+
+from hpc_fl.errors import ModelError, TraceError, few
 
 _TOLERANCE: Final = 1e-9
 """The relative precision to which the slowest stage's time is minimised."""
+
+
+def too_few_layers(module: nn.Module, names: Sequence[str], stages: int) -> tuple[str, str]:
+    """Return the cause and the advice of the error for a model with fewer layers than ``stages``.
+
+    Args:
+        module: The model.
+        names: The names of its layers, which cannot be divided any further. The model's own is "".
+        stages: The number of stages.
+    """
+    if not names:
+        return f"there are {stages} stages for a model without layers", "Use 1 stage."
+    classes = {name: type(part).__name__ for name, part in module.named_modules()}
+    labels = []
+    for name in names:
+        label = repr(name) if name else "the model's own forward()"
+        if name in classes:
+            label += f" ({classes[name]})"
+        labels.append(label)
+
+    if len(names) == 1:
+        cause = f"there are {stages} stages for 1 layer, and {labels[0]} cannot be divided"
+        return cause, "Use 1 stage, or build the model from several smaller modules."
+    cause = f"there are {stages} stages for {len(names)} layers, which cannot be divided: {few(labels)}"
+    return cause, f"Use {len(names)} stages at most, or build the model from more modules."
 
 
 def balance(
@@ -40,9 +67,7 @@ def balance(
     """
     n = len(seconds)
     if n < stages:
-        raise TraceError(
-            f"there are {stages} stages for {n} layers that can be separated", f"Use {n} stages at most."
-        )
+        raise TraceError(f"there are more stages ({stages}) than layers ({n})", "Use fewer stages.")
 
     speeds = speeds or [1.0] * stages
     times = _prefix_sums(seconds)

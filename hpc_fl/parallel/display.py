@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 _WIDTH: Final = 72
+TIMELINE_LEGEND: Final = (
+    "one batch over time: 0 1 2 are the micro-batches' forward passes,\n"
+    "a b c are their backward passes, and a dot is waiting"
+)
 
 
 class TimelineEntry(NamedTuple):
@@ -92,8 +96,12 @@ def untraced_table(plan: UntracedPlan) -> Table:
 def layers(plan: Plan) -> Iterator[str]:
     """Yield one line per stage that names its first and last layer."""
     for number, costs in enumerate(plan.stages):
-        ends = dict.fromkeys(cost.layer.name or "forward()" for cost in (costs[0], costs[-1]))
-        yield f"stage {number}  {' to '.join(ends)}"
+        first = costs[0].layer.name or "forward()"
+        last = costs[-1].layer.name or "forward()"
+        if first == last:
+            yield f"stage {number} has the layer {first!r}"
+        else:
+            yield f"stage {number} has the layers {first!r} to {last!r}"
 
 
 def lines(step: Sequence[TimelineEntry]) -> Iterator[str]:
@@ -121,8 +129,8 @@ def advice(plan: Plan, whole: float) -> str:
         text += f": {whole / plan.step_seconds:.2f}x as fast"
     else:
         text += (
-            ". Warning: in stages it is slower. It pays where the model does not fit on one device; else "
-            "more micro-batches, larger batches or fewer stages help"
+            "\nWarning: the split slows this model. If it fits on one device, do not split it. Otherwise, "
+            "try more micro-batches, larger batches or fewer stages."
         )
     others = (
         f"{format_seconds(seconds)} with {cut}" for cut, seconds in plan.alternative_step_seconds().items()

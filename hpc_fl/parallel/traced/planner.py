@@ -13,9 +13,9 @@ from torch.utils import _pytree as pytree
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.forward import Arguments
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, TraceError
 from hpc_fl.models.hub_kernels import disable_hub_kernels
-from hpc_fl.parallel.balance import balance, relaxed_limits
+from hpc_fl.parallel.balance import balance, relaxed_limits, too_few_layers
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, free_per_group, room_of_stages
@@ -108,6 +108,8 @@ def make_plan(
         options, traced, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
     )
     if not options.cuts:
+        if len(layers) < options.stages:
+            raise TraceError(*too_few_layers(module, [layer.name for layer in layers], options.stages))
         # The speed of each stage's device, relative to the first device.
         speeds = [
             _total_seconds(costs[0]) / _total_seconds(costs[stage % len(costs)])

@@ -53,7 +53,9 @@ def with_activations(
     except Exception:  # A pass that differentiates, for example, needs the tensors that are dropped here.
         return list(layers)
     return [
-        replace(layer, kept=counted.kept[place], given=counted.given[place])
+        replace(
+            layer, activation_bytes=counted.activation_bytes[place], output_bytes=counted.output_bytes[place]
+        )
         for place, layer in enumerate(layers)
     ]
 
@@ -62,8 +64,8 @@ class _ActivationCounter:
     """Counts each saved activation, and each output, for the layer that was entered last."""
 
     def __init__(self) -> None:
-        self.kept = Counter[int]()
-        self.given = Counter[int]()
+        self.activation_bytes = Counter[int]()
+        self.output_bytes = Counter[int]()
         self._place = 0
         self._counted = WeakSet[torch.UntypedStorage]()
 
@@ -72,7 +74,7 @@ class _ActivationCounter:
 
     def leave(self, _module: nn.Module, _inputs: Any, outputs: Any) -> None:
         sizes = [tensor.nbytes for tensor in tensors_in(outputs) if tensor.layout == torch.strided]
-        self.given[self._place] = max([self.given[self._place], *sizes])
+        self.output_bytes[self._place] = max([self.output_bytes[self._place], *sizes])
 
     def save(self, tensor: Tensor) -> None:
         if isinstance(tensor, DeferredTensor) or tensor.layout != torch.strided:
@@ -80,4 +82,4 @@ class _ActivationCounter:
         storage = tensor.untyped_storage()
         if storage not in self._counted:
             self._counted.add(storage)
-            self.kept[self._place] += storage.nbytes()
+            self.activation_bytes[self._place] += storage.nbytes()

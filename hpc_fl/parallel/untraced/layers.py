@@ -25,14 +25,14 @@ class WholeLayer:
     Attributes:
         name: The name of the submodule or the tensor.
         tensors: The names of its parameters and buffers, without those that are tied to an earlier layer.
-        kept: The bytes of the activations that it saves for the backward pass of a batch.
-        given: The bytes of its largest output.
+        activation_bytes: The bytes of the activations that it saves for the backward pass of a batch.
+        output_bytes: The bytes of its largest output.
     """
 
     name: str
     tensors: tuple[str, ...]
-    kept: int = 0
-    given: int = 0
+    activation_bytes: int = 0
+    output_bytes: int = 0
 
 
 def whole_layers(module: nn.Module, stages: int, cuts: Sequence[str] = ()) -> list[WholeLayer]:

@@ -14,7 +14,7 @@ from torch import nn
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.parallel.balance import balance
+from hpc_fl.parallel.balance import balance, too_few_layers
 from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit, with_host_demand
 from hpc_fl.parallel.memory import TensorSize, tensor_sizes
 from hpc_fl.parallel.options import PipelineOptions
@@ -89,15 +89,20 @@ class UntracedPlan:
 
     def peak(self, layers: Sequence[WholeLayer], evaluation: float = 0.0) -> int:
         """Return the peak bytes of a device with ``layers``, given the activations of an evaluation."""
-        gradients = [sum(self.sizes[name].gradient for name in layer.tensors) for layer in layers]
+        gradient_bytes = [sum(self.sizes[name].gradient for name in layer.tensors) for layer in layers]
+        live_bytes = sum(layer.activation_bytes for layer in layers)
+        if self.accumulates:  # The gradients of the earlier batch exist already.
+            live_bytes += sum(gradient_bytes)
+
         # The backward pass goes from the last layer to the first. It creates each layer's gradients, and
         # then frees that layer's activations.
-        live: float = sum(layer.kept for layer in layers) + sum(gradients) * self.accumulates
-        backward = live
-        for layer, gradient in zip(reversed(layers), reversed(gradients), strict=True):
-            backward = max(backward, live + gradient + _TEMPORARIES * layer.given)
-            live += gradient * (not self.accumulates) - layer.kept
-        return self.options.footprint.peak(self._sizes_of(layers), backward, evaluation)
+        backward_peak = live_bytes
+        for layer, gradient in zip(reversed(layers), reversed(gradient_bytes), strict=True):
+            backward_peak = max(backward_peak, live_bytes + gradient + _TEMPORARIES * layer.output_bytes)
+            live_bytes -= layer.activation_bytes
+            if not self.accumulates:
+                live_bytes += gradient
+        return self.options.footprint.peak(self._sizes_of(layers), backward_peak, evaluation)
 
     def _layers_by_device(self) -> dict[torch.device, list[WholeLayer]]:
         by_device: dict[torch.device, list[WholeLayer]] = {}
@@ -136,8 +141,8 @@ def make_untraced_plan(
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
     layers = whole_layers(module, options.stages, options.cuts)
     if len(layers) < options.stages and not options.cuts:
-        most = len(layers)
-        raise ModelError(f"{options.stages} stages for {most} separable layers: use {most} stages at most")
+        cause, advice = too_few_layers(module, [layer.name for layer in layers], options.stages)
+        raise ModelError(f"{cause}. {advice}")
     if forward is not None:
         layers = with_activations(module, layers, forward)
     plan = UntracedPlan(options, tuple(layers), (len(layers),), tensor_sizes(module), accumulates)

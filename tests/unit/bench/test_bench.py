@@ -121,6 +121,15 @@ def test_an_unknown_benchmark_or_option_is_refused() -> None:
         next(run_accuracy({"configs": "/nowhere"}))
 
 
+def test_a_missing_configuration_gets_the_advice_of_its_own_benchmark(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr("hpc_fl.bench.accuracy.CONFIGS", tmp_path)
+    monkeypatch.setattr("hpc_fl.bench.language.quality.CONFIG", tmp_path / "language.yaml")
+    with pytest.raises(ConfigError, match="only a checkout has the examples"):
+        run_benchmark("language", ["case=quality"], None)
+    with pytest.raises(ConfigError, match="not found; check the path"):
+        run_benchmark("convergence", ["config=missing.yaml"], None)
+
+
 def test_memory_gives_every_rank_as_many_parties_and_samples() -> None:
     one, four = (make_config(config_for(16, ranks, "loop")) for ranks in (1, 4))
     assert four.parties == 4 * one.parties

@@ -126,6 +126,7 @@ def test_plan_shows_the_stages(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "2 stages, 4 micro-batches, 1f1b" in done.stdout
     assert "device 1  " in done.stdout
+    assert "a dot is waiting" in done.stdout
     assert "in one piece" in done.stdout
 
 

@@ -56,5 +56,5 @@ def test_a_thousand_layers_are_balanced_within_ten_percent() -> None:
 
 
 def test_more_stages_than_layers_is_an_error() -> None:
-    with pytest.raises(ModelError, match="3 stages for 2 layers"):
+    with pytest.raises(ModelError, match=r"more stages \(3\) than layers \(2\)"):
         balance([1.0, 1.0], 3)

@@ -203,7 +203,7 @@ def test_only_lack_of_memory_is_no_trace_error(raised, expected, while_tracing):
 
 
 def test_too_few_places_to_cut_are_a_trace_error():
-    with pytest.raises(TraceError, match="2 stages for 1 layers"):
+    with pytest.raises(TraceError, match=r"2 stages for 1 layer, and .* \(Linear\) cannot be divided"):
         split(nn.Linear(4, 4), X)
 
 

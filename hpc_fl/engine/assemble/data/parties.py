@@ -230,9 +230,13 @@ class Parties:
     def __str__(self) -> str:
         """Describe the data set and the parties' sizes, for the first line of a run."""
         named = [f"{name} {size}" for name, size in zip(self.store.names, self.sizes, strict=False)]
-        if not 0 < len(named) <= _MOST_NAMED:
-            return f"{self.dataset.name}, {self.sizes.min()} to {self.sizes.max()} samples a party"
-        return f"{self.dataset.name}, samples: {', '.join(named)}"
+        if 0 < len(named) <= _MOST_NAMED:
+            sizes = f"samples: {', '.join(named)}"
+        else:
+            sizes = f"{self.sizes.min()} to {self.sizes.max()} samples a party"
+        if self.dataset.name == "data":  # That would only repeat the label of the line.
+            return sizes
+        return f"{self.dataset.name}, {sizes}"
 
 
 def text_size(source: data.Source | None) -> tuple[int, int]:

@@ -17,9 +17,10 @@ class _BeforeFormat(NamedTuple):
 class ResumeInfo:
     """The preprocessing, parties and split with which a resumed run began, and its release's behaviour.
 
-    A stored run resumes as it began. So when a release changes what a run computes, it raises the format of
-    the run folders, and adds a flag here that keeps the earlier behaviour. The docstring of a flag with
-    ``_BeforeFormat(n)`` says what the releases before format n did.
+    A stored run resumes with the data and the method with which it began. Its rounding and its sampled scores
+    may change with the release, and corrections of wrong results apply to it too. A release that changes the
+    method raises the format of the run folders, and adds a flag here that keeps the earlier behaviour. The
+    docstring of a flag with ``_BeforeFormat(n)`` says what the releases before format n did.
     """
 
     recipe: Preprocessing | None = None

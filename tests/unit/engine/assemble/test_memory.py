@@ -78,6 +78,7 @@ def test_the_plan_command_prints_the_buffer_table() -> None:
     done = CliRunner().invoke(app, ["plan", "parties=4", "strategy=diloco"])
     assert done.exit_code == 0
     assert "in all" in done.stdout
+    assert "model and state: the first table's buffers, plus activations" in done.stdout
 
 
 def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:

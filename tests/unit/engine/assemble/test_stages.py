@@ -10,6 +10,7 @@ from laws.training_laws import QUIET, config, params_of, run
 from rich.console import Console
 from torch import Tensor, nn
 
+import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
@@ -17,7 +18,7 @@ from hpc_fl.engine.assemble import plan_stages
 from hpc_fl.engine.assemble.data.resume_info import flags_of_format
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.parallel import display
 
 
@@ -28,11 +29,13 @@ def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
     table = display.table(plan)
     assert table.row_count == 2
     assert Console().measure(table).maximum < 80
-    assert [line[:9] for line in display.layers(plan)] == ["stage 0  ", "stage 1  "]
+    for number, (line, costs) in enumerate(zip(display.layers(plan), plan.stages, strict=True)):
+        assert line.startswith(f"stage {number} has the layer")
+        assert line.endswith(repr(costs[-1].layer.name))
     first, second = display.lines(display.planned(plan))
     assert first.startswith("device 0  0")
     assert "c" in second.removeprefix("device 1  .")
-    assert "Warning" in display.advice(plan, plan.step_seconds / 2)
+    assert "Warning: the split slows this model" in display.advice(plan, plan.step_seconds / 2)
     assert "2.00x as fast" in display.advice(plan, 2 * plan.step_seconds)
     assert whole > 0
 
@@ -232,3 +235,33 @@ def test_a_check_of_the_own_loss_that_fails_ends_no_run(tmp_path, monkeypatch):
     monkeypatch.setattr("hpc_fl.engine.assemble.models.own_loss_check.mean_loss", out_of_memory)
     runs = [_trained(tmp_path / str(n), {"stages": n}, None, lambda: _OwnLoss(False)) for n in (1, 2)]
     torch.testing.assert_close(*map(params_of, runs))
+
+
+class _Recurrent(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lstm = nn.LSTM(5, 3, num_layers=4)
+
+    def forward(self, x):
+        return self.lstm(x[None])[0][0]
+
+
+def data():
+    x = torch.randn(24, 5, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(24) % 3
+    return x, y, x, y
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("trace", [True, False])
+def test_the_error_names_the_only_layer_if_it_cannot_be_divided(tmp_path, trace) -> None:
+    settings = config(**SMALL, parallel={"stages": 2, "microbatches": 1, "trace": trace})
+    with pytest.raises(ModelError, match=r"2 stages for 1 layer, and 'lstm' \(LSTM\) cannot be divided"):
+        hpc_fl.train(settings, model=_Recurrent, run_dir=tmp_path)
+
+
+def test_the_header_does_not_repeat_its_label_for_a_function_called_data(tmp_path) -> None:
+    tree = {"rounds": 1, "parties": 2, "model": "logistic", "data": f"{__name__}:data"}
+    hpc_fl.train(hpc_fl.make_config(tree), run_dir=tmp_path)
+    started = read_jsonl(tmp_path / "events.jsonl")[0]
+    assert started["facts"]["data"] == "12 to 12 samples a party"

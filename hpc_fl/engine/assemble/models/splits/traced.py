@@ -90,6 +90,7 @@ class PlannedTraced:
         yield ""
         yield from display.layers(plan)
         yield ""
+        yield display.TIMELINE_LEGEND
         yield from display.lines(display.planned(plan))
         yield ""
         yield display.advice(plan, self.unsplit_seconds())
