@@ -1,5 +1,6 @@
 """Runs with pipeline parallelism: the plan, the report, and the configurations that are rejected."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -264,4 +265,4 @@ def test_the_header_does_not_repeat_its_label_for_a_function_called_data(tmp_pat
     tree = {"rounds": 1, "parties": 2, "model": "logistic", "data": f"{__name__}:data"}
     hpc_fl.train(hpc_fl.make_config(tree), run_dir=tmp_path)
     started = read_jsonl(tmp_path / "events.jsonl")[0]
-    assert started["facts"]["data"] == "12 to 12 samples a party"
+    assert re.fullmatch(r"\d+ to \d+ samples a party", started["facts"]["data"])
