@@ -15,7 +15,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "pretrained": Benchmark(
         "Fine-tuning a pretrained language model, against a hand-written mpi4py loop.",
-        45, "model=tiny links=shared steps=2 seeds=0", {
+        90, "model=tiny links=shared rounds=3 steps=2 seeds=0", {
         "model": (
             "distilbert/distilgpt2",
             "A causal language model's name on the Hugging Face hub, or its folder. tiny needs no download.",
@@ -24,8 +24,11 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "shared,1gbit,100mbit",
             "shared is shared memory. A rate is that of two hosts of the virtual cluster (needs root).",
         ),
-        "runs": ("loop,dense,fourbit", "The hand-written loop; train without compression; with 4 bits."),
-        "rounds": ("3", ROUNDS),
+        "runs": (
+            "loop,dense,fourbit,no_feedback",
+            "The hand-written loop; train without compression; with 4 bits; and without their error feedback.",
+        ),
+        "rounds": ("7", ROUNDS),
         "steps": ("8", "Local steps of a round."),
         "batch": ("4", "Rows of a batch."),
         "length": ("32", "Tokens of a row."),

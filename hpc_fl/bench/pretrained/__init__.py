@@ -16,6 +16,8 @@ from hpc_fl.bench.pretrained.job import (
     DENSE,
     FOURBIT,
     LOOP,
+    NO_FEEDBACK,
+    OVERRIDES,
     TINY,
     Job,
     Measurement,
@@ -67,6 +69,8 @@ def typical_round(measured: Measurement) -> float:
 _QUANTITIES: Final[Mapping[str, _Quantity]] = {
     "before round 1": _Quantity("s", lambda measured: measured.before),
     _ROUND: _Quantity("s", typical_round),
+    "the fastest round": _Quantity("s", lambda measured: min(measured.rounds), min),
+    "the slowest round": _Quantity("s", lambda measured: max(measured.rounds), max),
     "after the last round": _Quantity("s", lambda measured: measured.after),
     "the whole job": _Quantity("s", lambda measured: measured.before + sum(measured.rounds) + measured.after),
     "peak memory": _Quantity("MB", lambda measured: measured.peak_bytes / 1e6),
@@ -78,7 +82,7 @@ _QUANTITIES: Final[Mapping[str, _Quantity]] = {
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each link."""
     opts = BenchmarkOptions("pretrained", options)
-    runs = tuple(dict.fromkeys(opts.names("runs", dict.fromkeys((LOOP, DENSE, FOURBIT)))))
+    runs = tuple(dict.fromkeys(opts.names("runs", dict.fromkeys((LOOP, *OVERRIDES)))))
     seeds = tuple(dict.fromkeys(opts.numbers("seeds", 0)))
     links = tuple(dict.fromkeys(filter(None, opts["links"].split(","))))
     for key, chosen in {"runs": runs, "seeds": seeds, "links": links}.items():
@@ -175,7 +179,7 @@ def _measure(name: str, link: str, job: Job) -> Measurement:
 
 
 def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]]) -> list[Record]:
-    """Compare each run of ``train`` with the loop, if that has run, and ``fourbit``'s loss with dense."""
+    """Compare each run of ``train`` with the loop, if that has run, and each 4-bit loss with dense."""
     is_default_job = replace(job, rounds=Job.rounds) == Job()
     rate: str | float | None = link if link == SHARED else netns.bits_per_second(link)
 
@@ -185,8 +189,7 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         value = quantity.of_runs(measured[name])
         fields: dict[str, Any] = {"n": measured[name][0].parameters, "ranks": _RANKS, "unit": quantity.unit}
         if baseline not in measured or baseline == name:
-            unmeasured = {"yardstick_seconds": None, "ratio": None}
-            return Record.of(case, value, "no baseline", 1.0, None, **fields, **unmeasured)
+            return _without_baseline(case, value, **fields)
         return Record.of(case, value, baseline, quantity.of_runs(measured[baseline]), target, **fields)
 
     records = []
@@ -196,7 +199,29 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         if is_default_job and job.rounds >= Job.rounds:
             targets[_ROUND] = ROUND_TARGETS.get((name, rate))
         records += [record(name, title, LOOP, targets.get(title)) for title in _QUANTITIES]
+    if LOOP in measured:
+        records.append(_exchange_record(link, measured[LOOP]))
+    if DENSE in measured and NO_FEEDBACK in measured:
+        records.append(record(NO_FEEDBACK, _LOSS, DENSE, None))
     if DENSE in measured and FOURBIT in measured:
         has_target = is_default_job and job.rounds >= _LOSS_TARGET_ROUNDS
         records.append(record(FOURBIT, _LOSS, DENSE, LOSS_TARGET if has_target else None))
     return records
+
+
+def _exchange_record(link: str, loops: Sequence[Measurement]) -> Record:
+    """Compare the loop's median allreduce with the time that its bytes need on the link."""
+    chosen = " or ".join(sorted({loop.allreduce for loop in loops}))
+    case = f"{link}, {LOOP}: an allreduce by {chosen}"
+    seconds = median(median(loop.exchanges) for loop in loops)
+    parameters = loops[0].parameters
+    rate = None if link == SHARED else netns.bits_per_second(link)
+    if rate is None:
+        return _without_baseline(case, seconds, n=parameters, ranks=_RANKS)
+    # In each of a ring's two phases, a rank sends all shards of the float32 model but one.
+    bits_sent = 2 * (_RANKS - 1) / _RANKS * 32 * parameters
+    return Record.of(case, seconds, "the link", bits_sent / rate, None, n=parameters, ranks=_RANKS)
+
+
+def _without_baseline(case: str, value: float, **fields: Any) -> Record:
+    return Record.of(case, value, "no baseline", 1.0, None, yardstick_seconds=None, ratio=None, **fields)

@@ -1,38 +1,54 @@
 """One timed fine-tuning job of ``hpc-fl bench pretrained``, with one party and one thread on each rank.
 
-    mpirun -n 2 python -m mpi4py job.py loop|dense|fourbit FOLDER ['{"rounds": 10}']
+    mpirun -n 2 python -m mpi4py job.py loop|dense|fourbit|no_feedback FOLDER ['{"rounds": 10}']
 
 The JSON argument replaces fields of :class:`Job`, and rank 0 prints a :class:`Measurement`. This file uses
-only the public API, so that it also measures an earlier release that is put on ``PYTHONPATH``.
+only the public API, so that it also measures an earlier release that is put on ``PYTHONPATH``. On
+several machines, the loop needs their network interface in ``GLOO_SOCKET_IFNAME``.
 """
 
 import json
+import os
 import resource
 import sys
+import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from pydoc_data.topics import topics
+from statistics import median
 from typing import Any, Final, NamedTuple
 
 import torch
 from safetensors.torch import save_file
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 LOOP: Final = "loop"
 DENSE: Final = "dense"
 FOURBIT: Final = "fourbit"
-OVERRIDES: Final[Mapping[str, tuple[str, ...]]] = {DENSE: (), FOURBIT: ("exchange.codec=fourbit",)}
+NO_FEEDBACK: Final = "no_feedback"
+OVERRIDES: Final[Mapping[str, tuple[str, ...]]] = {
+    DENSE: (),
+    FOURBIT: ("exchange.codec=fourbit",),
+    NO_FEEDBACK: ("exchange.codec=fourbit", "exchange.error_feedback=false"),
+}
 """The settings of each run of ``train``."""
 TINY: Final = "tiny"
 """The name of a small GPT-2 with random weights, whose tokens are bytes."""
 _CHARACTERS: Final = 400_000
 _LR: Final = 1e-4
+_TRIAL_PARTS: Final = 16
+"""The allreduces are tried on one of this many parts of the model, because a slow link needs long for all."""
+_TRIAL_CALLS: Final = 3
+
+Allreduce = Callable[[Tensor], object]
+"""A function that sums a tensor over all ranks, in place."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +68,7 @@ class Job:
 
     model: str = "distilbert/distilgpt2"
     text: str = ""
-    rounds: int = 3
+    rounds: int = 7
     steps: int = 8
     batch: int = 4
     length: int = 32
@@ -71,6 +87,9 @@ class Measurement(NamedTuple):
         folder_bytes: The size of the run folder.
         loss: The final loss on the held-out rows, in nats.
         parameters: The number of the model's parameters.
+        allreduce: The name of the allreduce that the loop has chosen. Empty for ``train``.
+        exchanges: The time of the loop's allreduce in each round. It is the least over the ranks, which
+            leaves out the wait for a rank that still trains.
     """
 
     before: float
@@ -80,13 +99,22 @@ class Measurement(NamedTuple):
     folder_bytes: int
     loss: float
     parameters: int
+    allreduce: str = ""
+    exchanges: Sequence[float] = ()
 
 
 class _Trained(NamedTuple):
-    """The final loss, and the clock's readings at the start of the first round and at the end of each."""
+    """What a rank has measured while it trained.
+
+    Attributes:
+        loss: The final loss.
+        boundaries: The clock's readings at the start of the first round and at the end of each.
+        exchanges: The seconds that the rank spent in each of the loop's allreduces.
+    """
 
     loss: float
     boundaries: list[float]
+    exchanges: Sequence[float] = ()
 
 
 def measure(run: str, folder: Path, job: Job) -> Measurement:
@@ -102,15 +130,22 @@ def measure(run: str, folder: Path, job: Job) -> Measurement:
     # This also imports the model's code, before the clock starts.
     parameters = sum(parameter.numel() for parameter in model_without_weights(job).parameters())
 
-    world.Barrier()
-    began = time.perf_counter()
-    if run == LOOP:
-        trained = _train_by_hand(job, shares[world.rank], test_rows, folder)
-    else:
-        trained = _train_by_hpc_fl(job, shares, test_rows, folder, OVERRIDES[run])
-    world.Barrier()
-    ended = time.perf_counter()
+    with ExitStack() as stack:
+        chosen = ""
+        if run == LOOP:
+            allreduces = stack.enter_context(_allreduces(world, folder.parent))
+            chosen = fastest_allreduce(world, allreduces, parameters // _TRIAL_PARTS)
 
+        world.Barrier()
+        began = time.perf_counter()
+        if run == LOOP:
+            trained = _train_by_hand(job, shares[world.rank], test_rows, folder, allreduces[chosen])
+        else:
+            trained = _train_by_hpc_fl(job, shares, test_rows, folder, OVERRIDES[run])
+        world.Barrier()
+        ended = time.perf_counter()
+
+    exchanges_by_round = zip(*world.allgather(trained.exchanges), strict=True)
     peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return Measurement(
         before=trained.boundaries[0] - began,
@@ -120,13 +155,48 @@ def measure(run: str, folder: Path, job: Job) -> Measurement:
         folder_bytes=folder_bytes(folder),
         loss=trained.loss,
         parameters=parameters,
+        allreduce=chosen,
+        exchanges=[min(seconds_by_rank) for seconds_by_rank in exchanges_by_round],
     )
 
 
-def _train_by_hand(job: Job, train_rows: Tensor, test_rows: Tensor, folder: Path) -> _Trained:
+@contextmanager
+def _allreduces(world: Any, shared_folder: Path) -> Iterator[dict[str, Allreduce]]:
+    """Open a gloo group, whose ranks meet in ``shared_folder``, and yield MPI's allreduce and gloo's."""
+    in_place = import_module("mpi4py.MPI").IN_PLACE
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")  # The virtual cluster sets its own interface.
+    shared_folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=shared_folder) as scratch:
+        store = Path(world.bcast(scratch), "store").absolute()
+        distributed.init_process_group(
+            "gloo", init_method=f"file://{store}", rank=world.rank, world_size=world.size
+        )
+        yield {"MPI": lambda x: world.Allreduce(in_place, x.numpy()), "gloo": distributed.all_reduce}
+        distributed.destroy_process_group()
+        world.Barrier()  # Rank 0 removes the store only when all ranks have closed it.
+
+
+def fastest_allreduce(world: Any, allreduces: Mapping[str, Allreduce], elements: int) -> str:
+    """Time the allreduces in turns, and return the name of the fastest. All ranks get the same name."""
+    buffer = torch.zeros(elements)
+    seconds: dict[str, list[float]] = {}
+    for name, allreduce in allreduces.items():
+        allreduce(buffer)  # The first call also connects the ranks and allocates buffers.
+        seconds[name] = []
+    for _ in range(_TRIAL_CALLS):
+        for name, allreduce in allreduces.items():
+            world.Barrier()
+            start = time.perf_counter()
+            allreduce(buffer)
+            seconds[name].append(max(world.allgather(time.perf_counter() - start)))
+    return min(seconds, key=lambda name: median(seconds[name]))
+
+
+def _train_by_hand(
+    job: Job, train_rows: Tensor, test_rows: Tensor, folder: Path, allreduce: Allreduce
+) -> _Trained:
     """Run FedAvg with fused AdamW and one in-place allreduce a round, and save the last model."""
-    mpi = import_module("mpi4py.MPI")
-    world = mpi.COMM_WORLD
+    world = import_module("mpi4py.MPI").COMM_WORLD
     model = _load_model(job)
     flat = parameters_to_vector(model.parameters()).detach()
     vector_to_parameters(flat, model.parameters())  # The parameters become views of the vector.
@@ -141,6 +211,7 @@ def _train_by_hand(job: Job, train_rows: Tensor, test_rows: Tensor, folder: Path
 
     loss = test_loss()  # train scores the initial model too.
     boundaries = [time.perf_counter()]
+    exchanges = []
     for _ in range(job.rounds):
         model.train()
         optimizer = torch.optim.AdamW(model.parameters(), lr=_LR, fused=True)
@@ -150,7 +221,9 @@ def _train_by_hand(job: Job, train_rows: Tensor, test_rows: Tensor, folder: Path
             optimizer.step()
             optimizer.zero_grad()
         del optimizer  # Free the moments before the exchange.
-        world.Allreduce(mpi.IN_PLACE, flat.numpy())
+        start = time.perf_counter()
+        allreduce(flat)
+        exchanges.append(time.perf_counter() - start)
         flat /= world.size
         loss = test_loss()
         boundaries.append(time.perf_counter())
@@ -159,7 +232,7 @@ def _train_by_hand(job: Job, train_rows: Tensor, test_rows: Tensor, folder: Path
         folder.mkdir(parents=True, exist_ok=True)
         weights = {name: parameter.detach() for name, parameter in model.named_parameters()}
         save_file(weights, folder / "model.safetensors")
-    return _Trained(loss, boundaries)
+    return _Trained(loss, boundaries, exchanges)
 
 
 def _train_by_hpc_fl(

@@ -4,14 +4,16 @@ import json
 from contextlib import nullcontext
 from dataclasses import asdict
 from importlib.util import find_spec
+from types import SimpleNamespace
 
 import pytest
 
 from hpc_fl.bench import BENCHMARKS, pretrained
+from hpc_fl.bench.pretrained import job as program
 from hpc_fl.bench.pretrained.job import TINY, Job, Measurement, folder_bytes, token_rows
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
-MEASURED = Measurement(2.0, [30.0, 10.0, 20.0], 1.0, 5_000_000, 3_000_000, 4.0, 1000)
+MEASURED = Measurement(2.0, [30.0, 10.0, 20.0], 1.0, 5_000_000, 3_000_000, 4.0, 1000, "gloo", [9.0, 0.5, 0.4])
 needs_transformers = pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers")
 
 
@@ -70,12 +72,43 @@ def test_costs_are_medians_and_the_loss_is_a_mean_over_the_seeds(fake_ranks):
     assert {record.case: (record.seconds, record.yardstick_seconds, record.unit) for record in records} == {
         "shared, dense: before round 1": (4.0, 2.0, "s"),
         "shared, dense: a round": (10.0, 10.0, "s"),
+        "shared, dense: the fastest round": (10.0, 10.0, "s"),
+        "shared, dense: the slowest round": (30.0, 30.0, "s"),
         "shared, dense: after the last round": (7.0, 1.0, "s"),
         "shared, dense: the whole job": (71.0, 63.0, "s"),
         "shared, dense: peak memory": (5.0, 5.0, "MB"),
         "shared, dense: run folder": (3.0, 3.0, "MB"),
         "shared, dense: held-out loss": (3.0, 4.0, "nats"),
+        "shared, loop: an allreduce by gloo": (0.5, None, "s"),
     }
+
+
+def test_the_range_covers_all_rounds_of_all_seeds(fake_ranks):
+    fake_ranks(lambda _, job: MEASURED._replace(rounds=[[9, 5, 6], [5, 6, 2], [4, 5, 6]][job.seed]))
+    seconds = {record.case: record.seconds for record in records_of(links="shared", runs="dense")}
+    assert seconds["shared, dense: the fastest round"] == 2
+    assert seconds["shared, dense: the slowest round"] == 9
+
+
+def test_the_loops_allreduce_is_compared_with_the_time_of_its_bytes_on_the_link(fake_ranks):
+    # Each rank sends 4 MB, which take 0.32 s.
+    fake_ranks(lambda *_: MEASURED._replace(parameters=1_000_000))
+    record = records_of(links="100mbit", runs="loop")[-1]
+    assert (record.case, record.yardstick) == ("100mbit, loop: an allreduce by gloo", "the link")
+    assert record.ratio == pytest.approx(0.5 / 0.32)
+
+
+@pytest.mark.parametrize(("fast", "slow"), [("MPI", "gloo"), ("gloo", "MPI")])
+def test_the_trial_chooses_the_faster_allreduce_despite_a_slow_start_and_an_outlier(monkeypatch, fast, slow):
+    durations = {fast: [50, 1, 50, 1], slow: [2, 2, 2, 2]}
+    elapsed = []
+    monkeypatch.setattr(program, "time", SimpleNamespace(perf_counter=lambda: sum(elapsed)))
+    world = SimpleNamespace(Barrier=lambda: None, allgather=lambda seconds: [seconds])
+    allreduces = {
+        "MPI": lambda _: elapsed.append(durations["MPI"].pop(0)),
+        "gloo": lambda _: elapsed.append(durations["gloo"].pop(0)),
+    }
+    assert program.fastest_allreduce(world, allreduces, 5) == fast
 
 
 ROUND_TARGETS = {
@@ -94,7 +127,7 @@ LOSS_TARGET = {"shared, fourbit: held-out loss": 1.005}
         ({"links": "shared", "rounds": "10"}, {"shared, dense: a round": 1.1, **LOSS_TARGET}),
         ({"links": "shared", "rounds": "10", "runs": "dense,fourbit"}, LOSS_TARGET),
         ({"links": "shared", "rounds": "9", "runs": "dense,fourbit"}, {}),
-        ({"rounds": "2"}, {}),
+        ({"rounds": "6"}, {}),
         ({"rounds": "10", "steps": "4"}, {}),
         ({"rounds": "10", "model": "openai-community/gpt2"}, {}),
         ({"rounds": "10", "text": "mine.txt"}, {}),
@@ -107,9 +140,10 @@ def test_a_target_applies_only_to_the_job_that_it_was_set_for(fake_ranks, option
 
 @pytest.mark.parametrize(("loss", "holds"), [(4.019, True), (4.021, False), (float("nan"), False)])
 def test_the_loss_with_four_bits_is_judged_against_the_dense_runs(fake_ranks, loss, holds):
-    losses = {"loop": 9.0, "dense": 4.0, "fourbit": loss}
+    losses = {"loop": 9.0, "dense": 4.0, "fourbit": loss, "no_feedback": 4.5}
     fake_ranks(lambda run, _: MEASURED._replace(loss=losses[run]))
-    record = records_of(links="shared", rounds="10")[-1]
+    *_, no_feedback, record = records_of(links="shared", rounds="10")
+    assert (no_feedback.yardstick, no_feedback.ratio, no_feedback.bar) == ("dense", 4.5 / 4, None)
     assert (record.yardstick, record.holds) == ("dense", holds)
 
 
