@@ -3,7 +3,7 @@
 #
 #   sbatch slurm/sweep.sbatch CONFIG.yaml [key.sub=value ...]
 #
-# `hpc-fl submit CONFIG.yaml --array "seed=0..2 exchange.codec=onebit,qtopk"` writes such a script, and checks every
+# `hpc-fl submit CONFIG.yaml --array "seed=0..2 exchange.codec=identity,fourbit"` writes such a script, and checks every
 # configuration before anything is submitted.
 
 #SBATCH --job-name=hpc-fl-sweep
@@ -15,7 +15,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-runs=(seed={0..2}" exchange.codec="{onebit,qtopk}) # bash writes out every combination
+runs=(seed={0..2}" exchange.codec="{identity,fourbit}) # bash writes out every combination
 run_dir="runs/sweep-$SLURM_ARRAY_JOB_ID/$SLURM_ARRAY_TASK_ID"
 read -ra settings <<<"${runs[$SLURM_ARRAY_TASK_ID]}"
 source hpc_fl/cluster/slurm/job.sh "$@" "${settings[@]}"

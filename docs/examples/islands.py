@@ -15,7 +15,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
-from hpc_fl.compression import TopK
 from hpc_fl.data import digits
 from hpc_fl.optimizers import DiLoCo
 
@@ -31,7 +30,7 @@ if sys.argv[1:] == ["ddp"]:
 else:
     fully_shard(model, mesh=mesh["inside"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-outer = DiLoCo(model, mesh["across"], every=10, momentum=0.5, codec=TopK(ratio=0.25))
+outer = DiLoCo(model, mesh["across"], every=10, momentum=0.5, codec="fourbit")
 
 x, y = (torch.from_numpy(one).to(device) for one in data.train.rows(np.arange(rank, len(data.train), ranks)))
 torch.manual_seed(1 + rank)  # and every rank draws its own batches

@@ -48,7 +48,7 @@ rows = torch.tensor(tokens).unfold(0, 64, 64)
 for module in (*model.model.layers, model):
     fully_shard(module, mesh=inside)
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr or (1e-4 if args.model else 3e-3))
-federation = FedAvg(model, mesh["across"], weight=len(rows), codec="onebit")
+federation = FedAvg(model, mesh["across"], weight=len(rows), codec="fourbit")
 
 # torch writes a checkpoint's .metadata last, so a folder with one is complete.
 saved = {"run": federation.checkpoint(optimizer)}

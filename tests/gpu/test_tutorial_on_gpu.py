@@ -1,4 +1,4 @@
-"""The tutorial's split model computes on two GPUs, alone and under gossip with 1-bit."""
+"""The tutorial's split model computes on two GPUs, alone and under gossip with 4 bits."""
 
 import sys
 

@@ -43,7 +43,7 @@ def test_the_tutorials_model_learns_compressed_and_split(tmp_path):
     tutorial.save_files(tmp_path, combined=False)
     follow("A dense run", tmp_path)
     follow("Compress the updates", tmp_path)
-    follow("Gossip with 1-bit", tmp_path)
+    follow("Gossip with 4 bits", tmp_path)
     follow("Split the model", tmp_path)
     tutorial.save_files(tmp_path, combined=True)
     follow("All together", tmp_path)
@@ -65,10 +65,10 @@ def test_the_tutorials_model_learns_compressed_and_split(tmp_path):
 
 def test_the_tutorials_run_gets_a_scaling_plot(tmp_path):
     tutorial.save_files(tmp_path, combined=True)
-    follow("The scaling plot", tmp_path, "ranks=2", "scaling=strong", "codec=onebit", "rounds=2")
+    follow("The scaling plot", tmp_path, "ranks=2", "scaling=strong", "codec=fourbit", "rounds=2")
     with (tmp_path / "scaling.csv").open() as file:
         points = {(row["topology"], row["codec"]) for row in csv.DictReader(file)}
-    assert points == {("none", "onebit"), ("ring", "onebit")}
+    assert points == {("none", "fourbit"), ("ring", "fourbit")}
     assert (tmp_path / "scaling.png").stat().st_size
 
 
