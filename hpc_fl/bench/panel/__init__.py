@@ -11,7 +11,7 @@ from typing import Final
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.compression.tasks import CODECS
 from hpc_fl.bench.panel.counts import run_draws
-from hpc_fl.bench.panel.drawn_runs import methods_of
+from hpc_fl.bench.panel.drawn_runs import NO_FEEDBACK, methods_of
 from hpc_fl.bench.panel.draws import Draw
 from hpc_fl.bench.panel.rows import ROWS, cases_of, run_rows
 from hpc_fl.bench.panel.stored import RELEASED, Baseline, Recording
@@ -20,7 +20,7 @@ from hpc_fl.core.telemetry.track import say
 from hpc_fl.errors import ConfigError
 
 ROW_CODECS: Final = ("onebit", "qtopk")
-DRAW_CODECS: Final = ("fourbit", "onebit", "qtopk")
+DRAW_CODECS: Final = ("fourbit", NO_FEEDBACK, "onebit", "qtopk")
 DRAWS: Final = "0-99"
 
 
@@ -37,8 +37,11 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         baseline=str(RELEASED),
         jobs=str(len(os.sched_getaffinity(0))),
     )
-    codecs = opts.names("codecs", CODECS)
-    cases = cases_of(opts.names("rows", ROWS), codecs if "codecs" in options else ROW_CODECS)
+    codecs = opts.names("codecs", dict.fromkeys([*CODECS, NO_FEEDBACK]))
+    rows = opts.names("rows", ROWS)
+    if rows and NO_FEEDBACK in codecs:
+        raise ConfigError(f"codecs: only the draws run {NO_FEEDBACK}. Give draws={DRAWS}, and no rows.")
+    cases = cases_of(rows, codecs if "codecs" in options else ROW_CODECS)
     draws = [Draw.of(seed) for seed in _seeds(opts["draws"])]
     methods = {draw: methods_of(draw, codecs if "codecs" in options else DRAW_CODECS) for draw in draws}
 

@@ -73,7 +73,8 @@ def compare_outcomes(outcomes: Outcomes, release: str, released: Outcomes) -> li
         if method.codec == DENSE or not pairs:
             continue
         records.append(_worst_run(method, pairs))
-        released_counts = _counts(_pairs(released, method)) if released else {}
+        is_recorded = any(method in by_method for by_method in released.values())
+        released_counts = _counts(_pairs(released, method)) if is_recorded else {}
         for name, count in _counts(pairs).items():
             title = f"{method.title}, {len(pairs)} draws: {name}"
             records.append(_count_record(title, count, release, released_counts.get(name), name in _LIMITED))

@@ -22,6 +22,8 @@ from hpc_fl.engine.session import train
 from hpc_fl.errors import HpcFlError
 from hpc_fl.strategies.delay import TRAIN
 
+NO_FEEDBACK: Final = "fourbit-no-feedback"
+"""The name of ``fourbit`` with ``exchange.error_feedback=false``, which only the draws run."""
 _RING_PARTIES: Final = 8
 """A ring of 2 or 3 parties would be a complete graph."""
 _RING_CODECS: Final = ("fourbit", "onebit")
@@ -113,6 +115,8 @@ def train_draw(draw: Draw, method: Method, fashion: Path) -> Outcome:
 
 def _config(draw: Draw, method: Method, samples: Samples) -> Config:
     exchange: dict[str, Any] = {"codec": CODECS.get(method.codec, DENSE)}
+    if method.codec == NO_FEEDBACK:
+        exchange = {"codec": CODECS["fourbit"], "error_feedback": False}
     settings: Mapping[str, Any] = {"exchange": exchange, "evaluate": {"parties": False}}
     if method.on_ring:
         exchange["topology"] = "ring"

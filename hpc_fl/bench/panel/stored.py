@@ -8,7 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Self
 
-from hpc_fl.bench.panel.drawn_runs import Method, Outcome, Outcomes
+from hpc_fl.bench.panel.drawn_runs import NO_FEEDBACK, Method, Outcome, Outcomes
 from hpc_fl.bench.panel.draws import Draw
 from hpc_fl.bench.record import hardware
 from hpc_fl.errors import ConfigError
@@ -50,14 +50,20 @@ class Baseline:
             return {title: [self._content["scores"][title][str(seed)] for seed in seeds] for title in titles}
 
     def outcomes(self, methods: Mapping[Draw, Sequence[Method]]) -> Outcomes:
-        """Return the outcome of each draw under its methods, or raise ConfigError if one is missing."""
+        """Return the outcome of each draw under its methods, or raise ConfigError if one is missing.
+
+        Only :data:`NO_FEEDBACK` may be missing, because releases before 0.10 did not run it.
+        """
         if not self.path:
             return {}
         outcomes: Outcomes = {}
         with _reading(self.path, "draw or codec"):
             for draw, draw_methods in methods.items():
                 stored = self._content.get("draws", {})[_key(draw)]
-                outcomes[draw] = {method: Outcome(**stored[method.title]) for method in draw_methods}
+                outcomes[draw] = {}
+                for method in draw_methods:
+                    if method.codec != NO_FEEDBACK or method.title in stored:
+                        outcomes[draw][method] = Outcome(**stored[method.title])
         return outcomes
 
 

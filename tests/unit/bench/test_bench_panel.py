@@ -10,7 +10,7 @@ from hpc_fl.bench import BENCHMARKS, panel, run_benchmark
 from hpc_fl.bench.compression.tasks import DENSE, Run
 from hpc_fl.bench.panel import rows
 from hpc_fl.bench.panel.counts import compare_outcomes
-from hpc_fl.bench.panel.drawn_runs import Method, Outcome, methods_of, train_draw
+from hpc_fl.bench.panel.drawn_runs import NO_FEEDBACK, Method, Outcome, methods_of, train_draw
 from hpc_fl.bench.panel.draws import Draw
 from hpc_fl.bench.panel.stored import Baseline
 from hpc_fl.errors import ConfigError
@@ -81,6 +81,38 @@ def test_the_last_release_has_every_draw_and_a_third_of_them_converge():
     assert converged.holds
     checked = {record.case.partition(",")[0] for record in others if record.holds}
     assert checked == {"fourbit", "onebit", "qtopk", "fourbit on a ring", "onebit on a ring"}
+
+
+def test_runs_without_feedback_are_compared_only_with_a_release_that_recorded_them():
+    draw = Draw.of(0)
+    methods = {draw: methods_of(draw, panel.DRAW_CODECS)}
+    released = Baseline.read(str(panel.RELEASED)).outcomes(methods)
+    dense = released[draw][Method(DENSE)]
+    released[draw].pop(Method(NO_FEEDBACK), None)
+    ruined = {draw: released[draw] | {Method(NO_FEEDBACK): dense._replace(loss=inf)}}
+
+    def verdicts():
+        records = compare_outcomes(ruined, "release", released)
+        return {record.holds for record in records if record.case.startswith(NO_FEEDBACK)}
+
+    assert verdicts() == {None}
+    released[draw][Method(NO_FEEDBACK)] = dense
+    assert False in verdicts()
+
+
+@pytest.mark.slow
+def test_the_draws_also_train_fourbit_without_feedback():
+    draw = Draw.of(0)._replace(task="linear", rounds=3, steps=2, ranks=2)
+    assert Method(NO_FEEDBACK) in methods_of(draw, panel.DRAW_CODECS)
+    with_feedback = train_draw(draw, Method("fourbit"), Path()).loss
+    without = train_draw(draw, Method(NO_FEEDBACK), Path()).loss
+    assert without != with_feedback
+    assert without == pytest.approx(with_feedback, rel=0.1)
+
+
+def test_the_rows_refuse_fourbit_without_feedback():
+    with pytest.raises(ConfigError, match="only the draws"):
+        run_benchmark("panel", [f"codecs={NO_FEEDBACK}"], None)
 
 
 def outcomes(*runs, dense_loss=0.1):
