@@ -21,6 +21,7 @@ def require_space(
     note: Callable[[str], None],
     frozen: int = 0,
     estimate: int = 0,
+    advice: str = "",
 ) -> None:
     """Check the free disk space in each rank's ``folder``, where it is reported. Every rank must call this.
 
@@ -33,6 +34,7 @@ def require_space(
         frozen: The size of the frozen weights, of which the final model has a second copy.
         estimate: The expected size of the checkpoints that the folder has yet to take, with all ranks' state.
             It can cause the warning, but not the error.
+        advice: Sentences that follow the warning.
 
     Raises:
         CheckpointError: On every rank, if any folder has no room for one checkpoint.
@@ -60,7 +62,7 @@ def require_space(
     summary = f"rank {transport.rank} has no room for {keep + 1} checkpoints"
     lacks_room_for_all = free is not None and free < needed
     if problems := all_problems(transport, warning if lacks_room_for_all else "", summary):
-        note(f"warning: {problems}")
+        note(f"warning: {problems}. {advice}" if advice else f"warning: {problems}")
 
 
 def _free_bytes(folder: Path) -> int | None:

@@ -111,6 +111,8 @@ class ShardedState(Compressed):
             self._server.commit()
             if not self.disposable:
                 self._sums = self._server.next_buffer()
+        elif self._sums.is_cuda:  # Nothing reads the sums again, and training can use their memory.
+            self._sums = torch.empty(0, dtype=torch.float32)
 
     def scale_residuals(self, factor: float) -> None:
         super().scale_residuals(factor)

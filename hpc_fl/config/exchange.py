@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, get_args
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from hpc_fl.compression.defaults import GOSSIP, TRAIN
+from hpc_fl.compression.four_bits import is_four_bits
 from hpc_fl.config.aggregators import Aggregator, Mean
 from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
@@ -280,6 +281,11 @@ class ExchangeSection(Section):
         # These settings need each party's own update, which only an allgather delivers.
         per_party = self.error_feedback.momentum or self.aggregator.name != "mean" or self.own_elements
         return "allgather" if per_party else self.codec.spec.carried_by[0]
+
+    @property
+    def sums_four_bits(self) -> bool:
+        """Whether ``fourbit`` encodes the ranks' sums, which can do without error feedback."""
+        return is_four_bits(self.codec) and self.carrier == "sharded" and self.secure is None
 
     @property
     def keeps(self) -> bool | None:

@@ -333,7 +333,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         )
 
     config = as_begun(folder, config)
-    stored = folder.kept_config().model_dump(mode="json")
+    kept = folder.kept_config()
+    stored = kept.model_dump(mode="json")
     requested = config.model_dump(mode="json")
     # Earlier releases stored a default where a setting is now left empty. That is no change by the user.
     for path, legacy_value in LEGACY_NULL_VALUES.items():
@@ -360,6 +361,13 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
     requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
     keep_earlier_defaults(requested["exchange"], stored["exchange"])
+    # A run with 4 bits may turn error feedback off, after which its decay has no effect.
+    feedback = config.exchange.error_feedback
+    drops_residuals = kept.exchange.sums_four_bits and kept.exchange.keeps and feedback.enabled is False
+    if drops_residuals:
+        turned_off = {"enabled": False, "decay": feedback.decay}
+        stored["exchange"]["error_feedback"] |= turned_off
+        requested["exchange"]["error_feedback"] |= turned_off
 
     # The names of a site's files may change, and parties that the data define keep their stored number.
     if config.data.local:
@@ -370,7 +378,18 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["parties"] = stored["parties"]
     requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
 
-    # Whatever decides the result must equal its stored value.
+    _require_same_result(folder, stored, requested)
+    resumed = make_config(requested)
+    if drops_residuals:
+        logger.warning(
+            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped",
+            folder.path,
+        )
+    return resumed
+
+
+def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict[str, Any]) -> None:
+    """Raise ConfigError unless each key that decides the result equals its stored value."""
     fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
@@ -381,7 +400,6 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
                 f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
                 "change it"
             )
-    return make_config(requested)
 
 
 def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account: bool) -> dict[str, Any]:

@@ -25,11 +25,19 @@ pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 WIDTH = 80
 ADAMW = {"name": "AdamW", "lr": 1e-3}
 ONEBIT = {"codec": "onebit"}
+FOURBIT = {"codec": "fourbit"}
+NO_FEEDBACK = FOURBIT | {"error_feedback": False}
 TWO_LEVELS = ONEBIT | {"levels": 2}
 DILOCO = {"strategy": "diloco", "optimizer": ADAMW, "exchange": ONEBIT}
 STAGES = {"stages": 2, "microbatches": 2, "balance": "parameters"}
 SETTINGS = {
     "dense": ({"exchange": {"dense": {"algorithm": "ring"}}}, 12),
+    "fourbit": ({"exchange": FOURBIT}, 16),
+    "fourbit-no-feedback": ({"exchange": NO_FEEDBACK}, 12),
+    "diloco-fourbit": (DILOCO | {"exchange": FOURBIT}, 28),
+    "diloco-fourbit-no-feedback": (DILOCO | {"exchange": NO_FEEDBACK}, 24),
+    "fourbit-no-feedback-direct": ({"exchange": NO_FEEDBACK}, 12),
+    "fourbit-no-feedback-levels2": ({"exchange": NO_FEEDBACK | {"levels": 2}}, 12),
     "onebit": ({"exchange": ONEBIT}, 16),
     "diloco": (DILOCO, 28),
     "diloco-unfused": (DILOCO | {"optimizer": ADAMW | {"fused": False}}, 32),
@@ -104,7 +112,7 @@ def test_the_peak_is_that_of_the_manual_and_within_a_tenth_of_the_plan(name, tmp
     assert planned == pytest.approx(peak, rel=0.1)
     if expected is not None:
         # The sums of a rank's shard shrink with the ranks. One more byte covers activations and payloads.
-        shard = 8 / len(hosts) * (config.exchange.codec.name == "onebit")
+        shard = 8 / len(hosts) if config.exchange.carrier == "sharded" and config.exchange.keeps else 0
         assert peak / plan.elements < expected + shard + 1
 
 

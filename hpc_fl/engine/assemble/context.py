@@ -40,6 +40,7 @@ from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notice
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
+from hpc_fl.engine.assemble.models.residual_advice import residual_advice
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
 from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
@@ -112,6 +113,7 @@ class RunContext:
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
         compression: The encoding, and whether parties start ahead.
         checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
+        checkpoint_advice: What a warning about disk space says about the residuals, or "".
         scorer: Scores models with the user's evaluation function, if the run has one.
         own_callbacks: Whether the user has passed callbacks on this rank.
     """
@@ -147,6 +149,7 @@ class RunContext:
     own_hooks: bool = False
     compression: CompressionPlan = field(default_factory=CompressionPlan)
     checkpoint_bytes: tuple[int, int] = (0, 0)
+    checkpoint_advice: str = ""
     scorer: FunctionScorer | None = None
     own_callbacks: bool = False
 
@@ -395,6 +398,7 @@ def _with_training(
         executors.forecast(work)
         return secret or make_cohort(config, sizes)
 
+    nodes = ceil(world.size / world.local_size)
     return RunContext(
         config=config,
         world=world,
@@ -415,7 +419,8 @@ def _with_training(
         own_hooks=given.own_hooks,
         own_callbacks=bool(given.callbacks),
         compression=placed.buffers.compression,
-        checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes=ceil(world.size / world.local_size)),
+        checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
+        checkpoint_advice=residual_advice(placed.buffers, nodes),
         why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,

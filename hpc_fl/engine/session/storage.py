@@ -73,7 +73,9 @@ def open_storage(
         frozen = sum(param.nbytes for param in parameters if not (param.requires_grad or is_packed(param)))
         is_unwritten = context.config.checkpoint.frozen and not resume
         estimate = _further_bytes(context, folder, same_folder.size)
-        require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0, estimate)
+        unwritten = frozen if is_unwritten else 0
+        advice = context.checkpoint_advice
+        require_space(path, checkpoint_bytes, keep, transport, note, unwritten, estimate, advice)
 
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)

@@ -26,7 +26,7 @@ from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
-from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.exchanges.paired import paired_buffers, tracked_buffers
 from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
@@ -44,6 +44,7 @@ _PROBE: Final = 8
 _MOST_NODES: Final = 512
 """A graph of this size stands for larger ones, which take long to build and get the same gossip method."""
 
+_RESIDUALS: Final = "error-feedback residuals"
 _MIXER_STATE: Final[dict[str | None, int]] = {"lookahead": 4, "choco": 2, "squeeze": 1}
 """Copies per party that a gossip method holds of each buffer that it mixes."""
 
@@ -147,9 +148,7 @@ class RunBuffers:
     def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
         """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
         config = self.config
-        trained = min(config.parties, config.expected_updates * config.rounds)
-        parties = config.parties if self._gossip else trained
-        rank_copies = parties * sum(need.party for need in self.needs())
+        rank_copies = self._stored_parties * sum(need.party for need in self.needs())
         shared = 2.0  # The flat global model, and the module's file.
         if not self._gossip:
             # Streaming also stores the updates in flight.
@@ -157,16 +156,36 @@ class RunBuffers:
             rank_copies += self._shared * self._stored_residuals(nodes)
         return round(4 * self._elements * shared), round(4 * self._elements * rank_copies)
 
+    def residual_bytes(self, nodes: int) -> int:
+        """Estimate the error-feedback residuals among :meth:`checkpoint_bytes`."""
+        of_party = sum(need.party for need in self.needs() if need.what == _RESIDUALS)
+        copies = self._stored_parties * of_party
+        if not self._gossip:
+            copies += self._shared * self._stored_residuals(nodes)
+        return round(4 * self._elements * copies)
+
+    @property
+    def _stored_parties(self) -> int:
+        """The number of parties that have state by the end of the run."""
+        config = self.config
+        if self._gossip:
+            return config.parties
+        return min(config.parties, config.expected_updates * config.rounds)
+
     def _stored_residuals(self, nodes: int) -> int:
         """Count the residuals that belong to ranks or nodes, and not to parties."""
         exchange = self.config.exchange
-        if exchange.carrier in ("dense", "halves", "allgather") or exchange.keeps is False:
+        if exchange.carrier in ("dense", "halves", "allgather"):
             return 0
+        strategy = make_strategy(self.config)
+        buffers = len(strategy.travels)
+        if exchange.keeps is False:  # A paired buffer has a residual even so.
+            buffers = len(paired_buffers(self.config, strategy)) if self.ranks > 1 else 0
         # A single node has one level.
         senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
         # A sharded reduction encodes the sums again. The residuals of all shards make up one more copy.
         of_sums = exchange.carrier == "sharded" and self.ranks > 1
-        return len(make_strategy(self.config).travels) * (senders + of_sums)
+        return buffers * (senders + of_sums)
 
     def batched_copies(self) -> float:
         """Count the copies for each party of a vmap group, besides the gradients of its backward pass."""
@@ -226,7 +245,7 @@ class RunBuffers:
             Need("strategy state", party=config.strategy.spec.keeps + own_model),
             Need("exchange buffers", 0 if self._is_lean else sums),
             Need("tensors that bypass the codec", sums * self._exact),
-            Need("error-feedback residuals", *residuals),
+            Need(_RESIDUALS, *residuals),
         ]
 
     def _gossip_needs(self) -> list[Need]:
@@ -265,7 +284,7 @@ class RunBuffers:
             copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
             # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
-            copies += (1 if self._on_cpu else 2) / self.ranks
+            copies += self._shard_buffers() / self.ranks
 
         if self.compression.starts_ahead and self._is_lean:
             copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
@@ -292,6 +311,15 @@ class RunBuffers:
             # The uint8 mask, and the initial values to which the lottery rewinds.
             copies += 0.25 + (config.training.prune.name == "lottery")
         return copies
+
+    def _shard_buffers(self) -> int:
+        """Count the buffers of the own shard's size that a sharded reduction keeps between rounds."""
+        exchange = self.config.exchange
+        if self._on_cpu:
+            return 1
+        if self._is_lean and exchange.carrier == "sharded" and exchange.keeps is False:
+            return 0  # Without a residual, a GPU frees the sums after the exchange.
+        return 2
 
     def _rollback(self) -> float:
         """Count the earlier party state that is kept until the round's updates have been accepted."""

@@ -29,6 +29,7 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
+from hpc_fl.engine.assemble.models.residual_advice import residual_advice
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
@@ -197,13 +198,15 @@ class MemoryPlan:
         return table
 
     def describe_checkpoints(self) -> str:
-        """Return a line on the disk space that the checkpoints need, without frozen weights."""
+        """Return the disk space that the checkpoints need without frozen weights, and any advice on it."""
         checkpoint_bytes = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
         count = self._config.checkpoint.most_at_once(self._config.rounds)
         total = format_bytes(count * checkpoint_bytes)
         line = f"checkpoints: about {format_bytes(checkpoint_bytes)} each, and {total} for {count} at once"
         if self._config.exchange.levels == 2:
             line += " (less where the ranks of a node share a residual)"
+        if advice := residual_advice(self.buffers, nodes=self.buffers.ranks):
+            line += f"\n{advice}"
         return line
 
     def peak_table(self) -> Table:
