@@ -26,7 +26,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         ),
         "runs": (
             "loop,dense,fourbit,no_feedback",
-            "The hand-written loop; train without compression; with 4 bits; and without their error feedback.",
+            "The hand-written loop; train without compression; with 4 bits; also without error feedback.",
         ),
         "rounds": ("7", ROUNDS),
         "steps": ("8", "Local steps of a round."),
