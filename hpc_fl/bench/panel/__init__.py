@@ -54,7 +54,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     released_outcomes = baseline.outcomes(methods)
 
     recording = Recording(opts["record"])
-    yield from run_rows(cases, opts, baseline.release, released_scores, recording)
+    yield from run_rows(cases, opts, baseline.release, released_scores, recording, baseline.false_warnings())
     if methods:
         yield run_draws(methods, opts, baseline.release, released_outcomes, recording)
 

@@ -1,7 +1,7 @@
 """The panel's rows: fixed runs, each of which is paired with the release's run of the same seed.
 
 Each run under 1-bit is also paired with its dense run, to check that a ruined run has warned, and that a
-healthy run has not warned of noise.
+row has no more healthy runs that warn of noise than in the release.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -59,6 +59,7 @@ def run_rows(
     release: str,
     released: Mapping[str, Sequence[float]],
     recording: Recording,
+    released_false_warnings: Mapping[str, int],
 ) -> Iterator[list[Record]]:
     """Train the cases, and yield the records of each as it finishes. ``released`` may be empty."""
     seeds = opts.numbers("seeds", 0)
@@ -72,7 +73,10 @@ def run_rows(
         if cases[title].codec == DENSE:
             dense = runs
         elif cases[title].codec == "onebit":
-            yield [check_warnings(title, runs, dense, by_accuracy=by_accuracy)]
+            _, false = _wrong_warnings(runs, dense, by_accuracy=by_accuracy)
+            recording.add_false_warnings(title, false)
+            allowed_false = released_false_warnings.get(title, 0)
+            yield [check_warnings(title, runs, dense, by_accuracy=by_accuracy, allowed_false=allowed_false)]
 
 
 def compare_scores(
@@ -92,8 +96,8 @@ def compare_scores(
     return Record.of(title, fmean(scores), baseline, fmean(expected), 1 + allowed, unit="loss", ranks=RANKS)
 
 
-def check_warnings(title: str, runs: Sequence[Run], dense: Sequence[Run], *, by_accuracy: bool) -> Record:
-    """Compare runs with their dense ones. Only a missing warning or a false one fails.
+def _wrong_warnings(runs: Sequence[Run], dense: Sequence[Run], *, by_accuracy: bool) -> tuple[int, int]:
+    """Return the numbers of missing warnings and of false ones.
 
     A ruined run, which is far worse than its dense one, must have warned. A healthy run, which is as good as
     its dense one, must not have warned of noise.
@@ -107,6 +111,14 @@ def check_warnings(title: str, runs: Sequence[Run], dense: Sequence[Run], *, by_
             missing += not run.warns
         elif gap.is_healthy:
             false += run.warns_of_noise
+    return missing, false
+
+
+def check_warnings(
+    title: str, runs: Sequence[Run], dense: Sequence[Run], *, by_accuracy: bool, allowed_false: int = 0
+) -> Record:
+    """Compare runs with dense ones. Only a missing warning fails, or over ``allowed_false`` false ones."""
+    missing, false = _wrong_warnings(runs, dense, by_accuracy=by_accuracy)
     scores = [run.score for run in runs]
     record = compare_scores(title, scores, "dense", [run.score for run in dense], by_accuracy=by_accuracy)
     notes = [record.case, f"{sum(run.warns for run in runs)} of {len(runs)} warn"]
@@ -114,4 +126,6 @@ def check_warnings(title: str, runs: Sequence[Run], dense: Sequence[Run], *, by_
         notes.append(f"noise {min(noise):.0%} to {max(noise):.0%}")
     if missing or false:
         notes.append(f"{missing} missing and {false} false warnings")
-    return replace(record, case=", ".join(notes), bar=None, holds=not (missing or false))
+    if false and allowed_false:
+        notes.append(f"the baseline has {allowed_false} false")
+    return replace(record, case=", ".join(notes), bar=None, holds=not missing and false <= allowed_false)

@@ -49,6 +49,11 @@ class Baseline:
         with _reading(self.path, "row or seed"):
             return {title: [self._content["scores"][title][str(seed)] for seed in seeds] for title in titles}
 
+    def false_warnings(self) -> dict[str, int]:
+        """Return each row's number of healthy runs that warned. Older files record none."""
+        with _reading(self.path, "key"):
+            return dict(self._content.get("false_warnings", {}))
+
     def outcomes(self, methods: Mapping[Draw, Sequence[Method]]) -> Outcomes:
         """Return the outcome of each draw under its methods, or raise ConfigError if one is missing.
 
@@ -75,6 +80,7 @@ class Recording:
         self._content: dict[str, Any] = {
             "release": version("hpc_fl"),
             "hardware": hardware(),
+            "false_warnings": {},
             "scores": {},
             "draws": {},
         }
@@ -83,6 +89,11 @@ class Recording:
     def add_row(self, title: str, scores: Mapping[int, float]) -> None:
         """Store a row's scores by seed."""
         self._content["scores"][title] = scores
+        self._write()
+
+    def add_false_warnings(self, title: str, count: int) -> None:
+        """Store the number of a row's healthy runs that warned of noise."""
+        self._content["false_warnings"][title] = count
         self._write()
 
     def add_draw(self, draw: Draw, outcomes: Mapping[Method, Outcome]) -> None:

@@ -57,6 +57,21 @@ def test_a_ruined_run_must_warn_and_a_healthy_one_must_not_warn_of_noise(run, ho
     assert rows.check_warnings("row", [run], [Run(80, 1.0)], by_accuracy=True).holds is holds
 
 
+def test_a_row_may_have_as_many_false_warnings_as_its_baseline(tmp_path, monkeypatch):
+    def holds(false_warnings, *options):
+        quiet = [Run(80, 1.0)] * 3
+        warning = [Run(80, 1.0, warns=True, warns_of_noise=True)] * false_warnings
+        results = [("table, identity", quiet), ("table, onebit", warning + quiet[false_warnings:])]
+        monkeypatch.setattr(rows, "in_processes", lambda *_: results)
+        return run_benchmark("panel", ["rows=table", "codecs=onebit", *options], None)
+
+    file = tmp_path / "scores.json"
+    assert not holds(1, "baseline=", f"record={file}")
+    assert holds(0, f"baseline={file}")
+    assert holds(1, f"baseline={file}")
+    assert not holds(2, f"baseline={file}")
+
+
 @pytest.mark.slow
 def test_the_panel_fails_against_a_release_that_had_half_the_loss(tmp_path):
     options = ["rows=short", "codecs=onebit", "seeds=0", "jobs=1"]
