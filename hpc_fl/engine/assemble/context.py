@@ -149,9 +149,9 @@ class RunContext:
     own_hooks: bool = False
     compression: CompressionPlan = field(default_factory=CompressionPlan)
     checkpoint_bytes: tuple[int, int] = (0, 0)
-    checkpoint_advice: str = ""
     scorer: FunctionScorer | None = None
     own_callbacks: bool = False
+    checkpoint_advice: str = ""
 
     @property
     def has_accuracy(self) -> bool:
