@@ -7,9 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import yaml
 from support import jobs, recipes
 from support.real_libraries import IMPORT_TORCHVISION
 from support.silence import only_expected_warnings
+
+from hpc_fl import make_config
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi")]
 
@@ -82,7 +85,8 @@ def runs(folder, real_libraries):
 def test_every_recipe_lowers_its_test_loss_with_four_bits(runs, folder):
     for name, run in runs.items():
         assert run.loss < 0.8 * run.loss_before, name
-        assert "fourbit" in (folder / name / "config.yaml").read_text()
+        codec = yaml.safe_load((folder / name / "config.yaml").read_text())["exchange"]["codec"]
+        assert make_config({"exchange": {"codec": codec}}) == make_config({"exchange": {"codec": "fourbit"}})
 
 
 def test_timm_loads_a_model_with_the_reported_loss(runs):

@@ -90,7 +90,7 @@ class UntracedPlan:
     def peak(self, layers: Sequence[WholeLayer], evaluation: float = 0.0) -> int:
         """Return the peak bytes of a device with ``layers``, given the activations of an evaluation."""
         gradient_bytes = [sum(self.sizes[name].gradient for name in layer.tensors) for layer in layers]
-        live_bytes = sum(layer.activation_bytes for layer in layers)
+        live_bytes: float = sum(layer.activation_bytes for layer in layers)
         if self.accumulates:  # The gradients of the earlier batch exist already.
             live_bytes += sum(gradient_bytes)
 
