@@ -43,8 +43,6 @@ TINY: Final = "tiny"
 """The name of a small GPT-2 with random weights, whose tokens are bytes."""
 _CHARACTERS: Final = 400_000
 _LR: Final = 1e-4
-_TRIAL_PARTS: Final = 16
-"""The allreduces are tried on one of this many parts of the model, because a slow link needs long for all."""
 _TRIAL_CALLS: Final = 3
 
 Allreduce = Callable[[Tensor], object]
@@ -134,7 +132,8 @@ def measure(run: str, folder: Path, job: Job) -> Measurement:
         chosen = ""
         if run == LOOP:
             allreduces = stack.enter_context(_allreduces(world, folder.parent))
-            chosen = fastest_allreduce(world, allreduces, parameters // _TRIAL_PARTS)
+            # A part of the buffer would not do: Open MPI's allreduce falls behind only on a large one.
+            chosen = fastest_allreduce(world, allreduces, parameters)
 
         world.Barrier()
         began = time.perf_counter()
