@@ -348,7 +348,7 @@ def test_the_language_example_is_warned_while_it_loads_and_saves_and_keeps_its_a
     job = desk.sbatch(*words)
     for warnings, phase in enumerate(("loading", "saving"), 1):
         job.until((desk.folder / phase).exists, f"the script is not {phase}")
-        assert not (job.run / "adapter").exists()
+        assert not (job.run / "adapter" / "README.md").exists()  # Only the script's own saving writes it.
         desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)
         job.until(lambda n=warnings: job.output.count("asking the ranks to stop") == n, "no warning")
         time.sleep(1)  # Nothing shows when an ignored signal has arrived.
