@@ -157,11 +157,14 @@ def without_prose(file):
     return ast.dump(tree)
 
 
+RUN_ELSEWHERE = ("with_flower.py", "islands.py", "llama_parties.py")
+
+
 @pytest.mark.slow
 def test_examples_of_earlier_releases_still_run(tmp_path: Path, silent) -> None:
     """As they were, all in one job. Those that are the same today have been run above, or by test_run.
 
-    The DDP examples need torchrun, so test_ddp_examples runs them. Flower's app does not use hpc_fl.
+    Those that need torchrun are in test_ddp_examples and test_islands. Flower's app does not use hpc_fl.
     """
     make_pretrained(tmp_path / "model")
     arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}
@@ -177,7 +180,7 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path, silent) -> None:
             unchanged = today.exists() and without_prose(today) == without_prose(file)
             # Releases may share a script. A configuration also depends on the code beside it.
             version = without_prose(file) if file.suffix == ".py" else file
-            runs_elsewhere = file.parent.name == "ddp" or file.name == "with_flower.py"
+            runs_elsewhere = file.parent.name == "ddp" or file.name in RUN_ELSEWHERE
             if not unchanged and not runs_elsewhere and version not in seen:
                 seen.add(version)
                 tunes = file.name == "language.py" and "--lora" not in version  # as since 0.3.0

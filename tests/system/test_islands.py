@@ -9,6 +9,7 @@ import pytest
 from support.jobs import ROOT, mpirun, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
+RELEASED = ROOT / "tests" / "released" / "47aaa50f" / "examples"
 LOSS_LINE = r"round (\d+), party (\d) with \d+ rows: loss (\d+\.\d{6})"
 
 
@@ -20,8 +21,10 @@ def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):
 
 
 @pytest.mark.usefixtures("silent")
-def test_example_trains_fsdp2_islands_under_torchrun():
-    code, output = torchrun(4, ROOT / "docs" / "examples" / "islands.py", "fsdp", seconds=600)
+@pytest.mark.every_case
+@pytest.mark.parametrize("examples", [ROOT / "docs" / "examples", RELEASED], ids=["today", "released"])
+def test_example_trains_fsdp2_islands_under_torchrun(examples):
+    code, output = torchrun(4, examples / "islands.py", "fsdp", seconds=600)
     assert code == 0, output
     accuracies = [line.split()[1] for line in output.splitlines() if line.startswith("accuracy 0.")]
     assert len(accuracies) == 4, output
@@ -47,6 +50,15 @@ def test_the_llama_parties_train_under_mpirun_and_resume_exactly_under_torchrun(
     whole = losses(mpirun, "whole")
     assert all(whole[3, party] < 0.9 * whole[1, party] for party in (0, 1)), whole
     assert losses(torchrun, "parts") == {key: whole[key] for key in ((3, 0), (3, 1))}
+
+
+@pytest.mark.usefixtures("silent")
+def test_the_released_llama_parties_still_train(tmp_path):
+    options = "--ranks-per-party", "1", "--folder", tmp_path, "--rounds", "2"
+    code, output = torchrun(2, RELEASED / "llama_parties.py", *options, seconds=400)
+    assert code == 0, output
+    losses = [float(loss) for _, party, loss in re.findall(LOSS_LINE, output) if party == "0"]
+    assert losses[1] < losses[0], output
 
 
 def test_diloco_and_ddp_add_nothing_to_the_process_raise_for_faults_and_restart(tmp_path):

@@ -383,7 +383,7 @@ def on_threads(monkeypatch, tmp_path_factory):
 def test_every_exchange_of_a_users_model_runs_and_compression_sends_less(curves):
     rows = run("own.yaml scaling=weak ranks=3 rounds=3")
     assert {int(row["n"]) for row in rows} == {OWN_PARAMETERS}
-    for dense, *compressed in (rows[:3], rows[3:]):
+    for dense, *compressed in (rows[:4], rows[4:]):
         assert all(float(row["bytes"]) < float(dense["bytes"]) / 5 for row in compressed)
     assert all(float(row[part]) > 0 for row in rows for part in PARTS)
     assert all(curve.predicted for curve in curves)
