@@ -112,7 +112,8 @@ def test_the_peak_is_that_of_the_manual_and_within_a_tenth_of_the_plan(name, tmp
     assert planned == pytest.approx(peak, rel=0.1)
     if expected is not None:
         # The sums of a rank's shard shrink with the ranks. One more byte covers activations and payloads.
-        shard = 8 / len(hosts) if config.exchange.carrier == "sharded" and config.exchange.keeps else 0
+        has_residual = keys["exchange"].get("codec") in ("onebit", "fourbit") and "no-feedback" not in name
+        shard = 8 / len(hosts) if has_residual else 0
         assert peak / plan.elements < expected + shard + 1
 
 
