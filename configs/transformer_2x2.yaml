@@ -31,7 +31,9 @@ training:
     lr: 0.001
 
 exchange:
-  codec: fourbit # each stage keeps an error-feedback residual for its own layers
+  codec:
+    name: topk
+    ratio: 0.05 # each stage keeps an error-feedback residual for its own layers
 
 evaluate:
   parties: false # evaluating on each party's own samples too would take as long as training
