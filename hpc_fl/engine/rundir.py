@@ -382,7 +382,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     resumed = make_config(requested)
     if drops_residuals:
         logger.warning(
-            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped",
+            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped, "
+            "except any that keep the server's state equal to the parties', as under SCAFFOLD",
             folder.path,
         )
     return resumed

@@ -82,6 +82,18 @@ def weighted_sum(parties, name):
     return sum(float(SHARES[party]) * own[name] for party, own in parties.items() if name in own)
 
 
+def residuals_of_ranks(parties, buffer):
+    """Return the sum of the ranks' residuals, including those of the shards that they sum."""
+    total = torch.zeros(4)
+    for state in parties.values():
+        total += state.get(f"exchange.{buffer}.residual", 0)
+        shard = state.get(f"exchange.{buffer}.server")
+        if shard is not None:
+            start = int(state[f"exchange.{buffer}.place"][0])
+            total[start : start + len(shard)] += shard
+    return total
+
+
 @pytest.mark.wide
 @pytest.mark.parametrize("exchange", [CLIP, NORM_BOUND, QSGD], ids=["clip", "norm_bound", "qsgd"])
 @pytest.mark.parametrize("strategy", [SCAFFOLD, FEDDYN, ADMM], ids=lambda strategy: strategy["name"])
@@ -111,15 +123,10 @@ def test_server_state_is_the_weighted_sum_of_party_states_minus_residuals(case, 
     ranks, exchange = ALTERED[case]
     strategy, name, buffer = [(SCAFFOLD, "variate", "variate"), (FEDDYN, "way", "update")][len(case) % 2]
     shared, parties = train(tmp_path, ranks, 7, strategy=strategy, exchange=exchange, cohort=SOME)
-    residual = f"exchange.{buffer}.residual"
-    pending = torch.zeros(4)
-    if not case.startswith("rank"):
-        pending += weighted_sum(parties, residual)
     if case.startswith("rank"):
-        for own in parties.values():
-            pending += own.get(residual, 0)
-            if (shard := own.get(f"exchange.{buffer}.server")) is not None:
-                pending[int(own[f"exchange.{buffer}.place"][0]) :][: len(shard)] += shard
+        pending = residuals_of_ranks(parties, buffer)
+    else:
+        pending = weighted_sum(parties, f"exchange.{buffer}.residual")
     expected = weighted_sum(parties, f"strategy.{name}") - pending
     assert expected.norm() > 0.05
     torch.testing.assert_close(shared[f"server.{name}"], expected, atol=1e-4, rtol=0)
@@ -178,6 +185,21 @@ def test_resumed_run_with_a_charged_rank_error_is_bitwise_identical(tmp_path):
     train(tmp_path / "parts", 2, 5, **changes)
     resumed, _ = train(tmp_path / "parts", 2, 7, resume=True, **changes)
     assert torch.equal(whole["params"], resumed["params"])
+
+
+@pytest.mark.parametrize(
+    ("strategy", "name", "buffer"), [(SCAFFOLD, "variate", "variate"), (FEDDYN, "way", "update")], ids=str
+)
+def test_a_resume_without_feedback_keeps_the_residuals_that_the_server_is_owed(
+    strategy, name, buffer, tmp_path, caplog
+):
+    _, parties = train(tmp_path, 2, 1, strategy=strategy, exchange={"codec": "fourbit"})
+    assert residuals_of_ranks(parties, buffer).norm() > 1e-2
+    no_feedback = {"codec": "fourbit", "error_feedback": False}
+    shared, parties = train(tmp_path, 2, 4, resume=True, strategy=strategy, exchange=no_feedback)
+    expected = weighted_sum(parties, f"strategy.{name}") - residuals_of_ranks(parties, buffer)
+    torch.testing.assert_close(shared[f"server.{name}"], expected, atol=1e-4, rtol=0)
+    assert "dropped, except" in caplog.text
 
 
 def test_servers_reject_a_codec_whose_error_would_grow(tmp_path):
