@@ -1,6 +1,7 @@
 """Gradients with respect to parameters of which some may be frozen."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -13,3 +14,15 @@ def gradients_of(
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     gradients = iter(torch.autograd.grad(output, trained, output_gradient, allow_unused=True))
     return tuple(next(gradients) if parameter.requires_grad else None for parameter in parameters)
+
+
+@contextmanager
+def preserved_freezing(parameters: Sequence[Tensor]) -> Iterator[None]:
+    """Restore each parameter's ``requires_grad`` after the block."""
+    flags = [parameter.requires_grad for parameter in parameters]
+    try:
+        yield
+    finally:
+        for parameter, requires_grad in zip(parameters, flags, strict=True):
+            if parameter.requires_grad != requires_grad:
+                parameter.requires_grad_(requires_grad)

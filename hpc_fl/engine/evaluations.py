@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.decision import Decision
@@ -79,7 +80,8 @@ class RoundEvaluations:
         return self.callbacks.final_scores(scores)
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
-        with self.spans("evaluate"), self.clock.timing("evaluate"):
+        guarded_parameters = self.rounds.model.parameters if self.rounds.is_private else ()
+        with self.spans("evaluate"), self.clock.timing("evaluate"), preserved_freezing(guarded_parameters):
             if exact:
                 return self.rounds.evaluate()
             return self.rounds.estimate()

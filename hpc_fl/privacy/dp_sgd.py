@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.core.norms import dot
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore, Request
@@ -206,7 +207,9 @@ class PrivateBackward:
             divisor: The public batch size.
             cost: The number of events to record.
         """
-        total, loss = self.writes.undone(lambda around_pass: self._clipped_sum(chunks(around_pass)), example)
+        # A frozen parameter gets no noise, so the samples must not decide which are frozen.
+        with preserved_freezing(self._model.parameters):
+            total, loss = self.writes.undone(lambda around: self._clipped_sum(chunks(around)), example)
         (noisy,) = total.release(self._group, cost)
         parts = noisy.div_(divisor).split_with_sizes(self._sizes)
         for parameter, part in zip(self._model.parameters, parts, strict=True):

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final, Literal
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.preserve import Digest, digest, state_tensors
 from hpc_fl.privacy.record import PrivacyRecord
@@ -69,7 +70,8 @@ class ModelGuard:
     def trial(self) -> Iterator[None]:
         """Undo what the block's passes write to the trainable parameters, and check the other tensors."""
         values = self._model.values.clone()
-        yield
+        with preserved_freezing(self._model.parameters):
+            yield
         self._model.load(values)
         self._model.clear_grads()
         self.check()

@@ -26,7 +26,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
-from hpc_fl.core.gradients import gradients_of
+from hpc_fl.core.gradients import gradients_of, preserved_freezing
 from hpc_fl.core.slots import cast_input
 from hpc_fl.data.batch import Batch
 from hpc_fl.errors import ModelError
@@ -201,7 +201,8 @@ class PerSampleGradients:
         for index, sample in enumerate(samples):
             if not self._is_plain(sample) and not loss_weight(model.call, self._loss, sample):
                 continue
-            with around_pass():
+            # A layer that one sample freezes must not be frozen for the next.
+            with around_pass(), preserved_freezing(parameters):
                 loss = self._loss_alone(sample)
                 losses[index] = loss.detach()
                 if not loss.requires_grad:  # A branch of the model has used no parameter.

@@ -99,6 +99,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
 
     # Add the callbacks that act inside a round.
     if (guard := context.executors.guard) is not None:
+        rounds.is_private = True
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
@@ -129,6 +130,9 @@ def _freezing_callbacks(context: RunContext, rounds: Rounds) -> list[Callback]:
     unfrozen = UnfrozenLayers(context.model, context.buffers.function_unfrozen, rounds.warnings.append)
     # Sites do not tell each other what their callbacks do.
     if not isinstance(rounds, GlobalModelRounds) or context.config.data.local:
+        return [unfrozen]
+    # Whether a layer gets the noise must not depend on what the parties have done to it.
+    if context.config.exchange.noise is not None:
         return [unfrozen]
     # Runs without a callback are spared a message in each round.
     if not allgather_integers(context.transport, int(context.own_callbacks)).any():

@@ -48,15 +48,15 @@ class UnfrozenLayers(Callback):
             self._watched = {}
             self._warn(
                 f"the run does not train {few(unfrozen)}: what is frozen when the model is built, or by its "
-                "train method, cannot be unfrozen later. Start a new run in which it has requires_grad=True, "
-                "and set that to False in a callback's before_round while it must not train."
+                "train method, cannot be unfrozen later. If it should train, start a new run in which it has "
+                "requires_grad=True, and set that to False in a callback's before_round while it must not."
             )
 
 
 class FrozenLayers(ServerCallback):
     """Keeps the global values of the parameters that are frozen on all ranks. Every rank must have it.
 
-    Their updates are zero, but the server's momentum, a codec's residual or noise would still move them.
+    Their updates are zero, but the server's momentum or a codec's residual would still move them.
 
     Args:
         model: The rank's model.

@@ -66,6 +66,7 @@ class Rounds(ABC):
         initial_scores: The test scores of the model as it was built, if it was scored.
         amounts: Every party's tokens or given weight, where these replace its samples in the weights.
         rolls_back_on_host: Whether the optimiser state from before a round waits in host memory.
+        is_private: Whether the run adds noise. An evaluation must then not decide which layers are frozen.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         warnings: Texts that rank 0 has yet to emit, which it does with the next record.
@@ -84,6 +85,7 @@ class Rounds(ABC):
     initial_scores: Scores | None = None
     amounts: NDArray[np.float64] | None = None
     rolls_back_on_host: bool = False
+    is_private: bool = False
 
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()

@@ -220,6 +220,60 @@ def test_a_layer_that_the_model_freezes_in_a_trial_trains_later(settings, local,
     assert "has frozen 0.bias, 0.weight in a trial" in (tmp_path / "events.jsonl").read_text()
 
 
+class FreezesForOutliers(nn.Sequential):
+    """Freezes its first layer if it sees an outlier in the given mode."""
+
+    in_training = True
+
+    def forward(self, x):
+        if self.training == self.in_training and x.max() > 50:
+            self[0].requires_grad_(False)
+        return super().forward(x)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("settings", "in_training"),
+    [
+        ([DP], True),
+        ([DP, "evaluate.parties=true"], False),
+        (
+            [
+                "strategy.weighting=equal",
+                "exchange.transforms=[{name: clip, norm: 1.0}, {name: noise, multiplier: 1.0}]",
+            ],
+            True,
+        ),
+    ],
+    ids=["dp-sgd", "dp-sgd-evaluation", "party-level"],
+)
+def test_a_sample_cannot_keep_the_noise_from_a_layer(settings, in_training, tmp_path):
+    class Watcher(Freezer):
+        def build(self):
+            self.model = FreezesForOutliers(*super().build())
+            self.model.in_training = in_training
+            return self.model
+
+        def before_round(self, round_):
+            self.round = round_
+
+    x = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))
+    x[29, 0] = 100
+    y = torch.arange(40) % 3
+    dataset = hpc_fl.from_arrays("outlier", x[:30], y[:30], x[30:], y[30:])
+    watcher = Watcher(())
+    train(watcher, tmp_path, *settings, dataset=dataset)
+    assert watcher.moved_in == {0, 1, 2, 3}
+
+
+def test_a_layer_that_one_sample_freezes_has_a_gradient_for_the_next():
+    model = FlatModel(FreezesForOutliers(*Freezer(()).build()))
+    x = torch.ones(2, 6)
+    x[0, 0] = 100
+    ((rows, _),) = PerSampleGradients(model, LOSSES["cross_entropy"])(x, torch.arange(2))
+    assert rows[1, : 7 * 16].any()
+
+
 def test_an_elastic_run_continues_with_the_layers_that_were_built_trainable():
     kept = KeptModule()
     built = SimpleNamespace(module=Freezer((), built_frozen=True).build())
