@@ -173,6 +173,19 @@ def test_a_model_that_ends_in_a_softmax_gets_no_second_one(tmp_path):
     assert same(fit(data, tmp_path / "b", model=model), squared)
 
 
+def loss_of_probabilities(outputs, targets):
+    return nn.functional.binary_cross_entropy(outputs, targets, reduction="none").mean(1)
+
+
+def test_a_sigmoid_with_its_own_loss_scores_one_hot_targets_element_by_element(tmp_path, caplog):
+    data = from_torch(Points(12), TEST, collate_fn=as_one_hot)
+    training = TRAINING | {"loss": f"{__name__}:loss_of_probabilities"}
+    result = fit(data, tmp_path, model=lambda: nn.Sequential(Net(), nn.Sigmoid()), training=training).result
+    x, y = as_one_hot([TEST[row] for row in range(len(TEST))])
+    assert result.accuracy == pytest.approx(((result.model(x) > 0.5) == y).float().mean().item())
+    assert "in evaluation mode alone" not in caplog.text
+
+
 class NormalisingNet(Net):
     def forward(self, x):
         return super().forward(x).log_softmax(1).exp()

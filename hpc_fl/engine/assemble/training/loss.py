@@ -244,11 +244,11 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
 
     if targets.is_floating_point():
         are_classes = has_soft_labels(dataset.train)
-        if are_classes and ":" in name and _has_logit_for_each_target(trial):
-            function = import_function(name, "training.loss")
-            return CustomLoss(function, classifies=True, takes_soft_labels=True)
         # Cross-entropy would apply a second softmax to a model that returns probabilities.
         returns_logits = "train" not in trial.probabilities
+        if are_classes and returns_logits and ":" in name and _has_logit_for_each_target(trial):
+            function = import_function(name, "training.loss")
+            return CustomLoss(function, classifies=True, takes_soft_labels=True)
         wants_classes = name == "cross_entropy" or (name == "auto" and are_classes and returns_logits)
         if wants_classes and (soft_loss := _soft_cross_entropy(targets)) is not None:
             return soft_loss
