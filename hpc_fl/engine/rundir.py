@@ -364,7 +364,9 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     # A run with 4 bits may turn error feedback off, after which its decay has no effect.
     feedback = config.exchange.error_feedback
     drops_residuals = kept.exchange.sums_four_bits and kept.exchange.keeps and feedback.enabled is False
-    if drops_residuals:
+    # It stays off if the run's first command, which lacks the key, is repeated.
+    stays_off = kept.exchange.sums_four_bits and not kept.exchange.keeps and feedback.enabled is None
+    if drops_residuals or stays_off:
         turned_off = {"enabled": False, "decay": feedback.decay}
         stored["exchange"]["error_feedback"] |= turned_off
         requested["exchange"]["error_feedback"] |= turned_off
@@ -382,8 +384,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     resumed = make_config(requested)
     if drops_residuals:
         logger.warning(
-            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped, "
-            "except any that keep the server's state equal to the parties', as under SCAFFOLD",
+            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped "
+            "(only methods such as SCAFFOLD keep those that their server's state needs)",
             folder.path,
         )
     return resumed

@@ -78,6 +78,11 @@ def test_the_plan_is_silent_where_residuals_are_not_most_of_a_checkpoint(exchang
     assert "residuals" not in plan.describe_checkpoints()
 
 
+def test_the_plan_says_that_it_lacks_the_residuals_of_a_codec_that_is_not_chosen_yet():
+    plan = MemoryPlan(config(**KEYS | {"exchange": {"codec": "auto"}}), 4)
+    assert "if it chooses fourbit" in plan.describe_checkpoints()
+
+
 def test_the_warning_about_disk_space_gives_the_size_of_the_residuals(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=200_000))
     residual_bytes = 5 * 4 * train(tmp_path).context.model.n  # Four ranks, and the sums.
@@ -106,6 +111,12 @@ def test_a_resume_drops_the_residuals_and_says_so_once(more, tmp_path, caplog):
     assert caplog.text.count("residuals are dropped") == 1
 
 
+def test_feedback_stays_off_if_a_resume_does_not_name_the_key(tmp_path, caplog):
+    train(tmp_path, "a", exchange=NO_FEEDBACK)
+    assert not config_for_resume(RunDir(tmp_path), config(**KEYS)).exchange.keeps
+    assert "dropped" not in caplog.text
+
+
 def test_a_run_whose_codec_was_chosen_for_it_may_also_turn_feedback_off(tmp_path):
     train(tmp_path, "a")
     asked = config(**KEYS | {"exchange": {"codec": "auto", "error_feedback": False}})
@@ -117,7 +128,7 @@ def test_a_run_whose_codec_was_chosen_for_it_may_also_turn_feedback_off(tmp_path
 @pytest.mark.parametrize(
     ("began", "asked"),
     [
-        (NO_FEEDBACK, FOURBIT),
+        (NO_FEEDBACK, FOURBIT | {"error_feedback": True}),
         ({"codec": "onebit"}, {"codec": "onebit", "error_feedback": False}),
         (FOURBIT, NO_FEEDBACK | {"levels": 2}),
     ],

@@ -199,7 +199,7 @@ def test_a_resume_without_feedback_keeps_the_residuals_that_the_server_is_owed(
     shared, parties = train(tmp_path, 2, 4, resume=True, strategy=strategy, exchange=no_feedback)
     expected = weighted_sum(parties, f"strategy.{name}") - residuals_of_ranks(parties, buffer)
     torch.testing.assert_close(shared[f"server.{name}"], expected, atol=1e-4, rtol=0)
-    assert "dropped, except" in caplog.text
+    assert "SCAFFOLD keep those" in caplog.text
 
 
 def test_servers_reject_a_codec_whose_error_would_grow(tmp_path):

@@ -204,7 +204,9 @@ class MemoryPlan:
         total = format_bytes(count * checkpoint_bytes)
         line = f"checkpoints: about {format_bytes(checkpoint_bytes)} each, and {total} for {count} at once"
         if self._config.exchange.levels == 2:
-            line += " (less where the ranks of a node share a residual)"
+            line += " (with one rank on each node, because a node's ranks share one residual)"
+        if self._config.exchange.codec.name == "auto":
+            line += " (without the residuals that exchange.codec=auto adds if it chooses fourbit)"
         if advice := residual_advice(self.buffers, nodes=self.buffers.ranks):
             line += f"\n{advice}"
         return line
