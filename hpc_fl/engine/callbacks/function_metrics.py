@@ -72,9 +72,9 @@ class FunctionMetrics(Callback):
             self._has_warned = True
             self.warn(
                 f"training.local: a party's first round changed only {share:.1%} of the weights in the "
-                "16-bit matrices that it trained, so most steps were probably rounded away. "
-                f"{FLOAT32_ADVICE} The function must not cast the weights either, as TRL does to a QLoRA "
-                "adapter unless bf16=False."
+                "16-bit matrices that it trained. Unless most weights have no gradient, as with sparse "
+                f"inputs, most steps were probably rounded away. {FLOAT32_ADVICE} The function must not cast "
+                "the weights either, as TRL does to a QLoRA adapter unless bf16=False."
             )
 
     def metrics(self) -> Mapping[str, Any]:
