@@ -164,7 +164,8 @@ def _figure_of_curves(groups: Sequence[Sequence[Curve]], height: float) -> Figur
     from hpc_fl.engine.report import canvas
 
     curves = [curve for group in groups for curve in group]
-    looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", canvas.STACK))
+    colours = (*canvas.STACK, "#332288")  # The default sweep has eight exchanges.
+    looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", colours))
     styles = dict(zip(dict.fromkeys(curve.label for curve in curves), looks, strict=False))
     figure, panels = canvas.grid(len(groups), 3, height=1.4 + height * len(groups), width=_WIDTH_OF_CURVES)
     for group, (speed_up, efficiency, parts) in zip(groups, panels, strict=True):
