@@ -32,8 +32,9 @@ ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_MODEL: Final = "adapter_model.safetensors"
 COMPUTED: Final = "computed/"
 """The start of the key of a tensor that PEFT computes from the weights, such as an encoded prompt."""
-_ADAPTER_CHECKSUM: Final = "adapter.sha256"
 _DESCRIPTION: Final = "description.json"
+_CHECKED_FILES: Final = {ADAPTER: f"{ADAPTER}/{ADAPTER_MODEL}", CONFIG: CONFIG}
+"""For an entry of a run folder, the file whose checksum shows whether the run itself has written it."""
 
 
 @dataclass(frozen=True)
@@ -99,31 +100,47 @@ def _new_file(folder: Path, name: str) -> Path:
 
 def remove_configuration(path: Path) -> None:
     """Remove the configuration that transformers would load from a folder. Raises OSError."""
+    if _has_configuration(path):
+        (path / CONFIG).unlink()
+
+
+def _has_configuration(path: Path) -> bool:
     file = path / CONFIG
     # A user's script may keep its own settings under that name.
-    if file.is_file() and b'"transformers_version"' in file.read_bytes():
-        file.unlink()
+    return file.is_file() and b'"transformers_version"' in file.read_bytes()
 
 
-def record_adapter(run_dir: Path) -> None:
-    """Note that the run itself has written the folder's adapter, if there is one. Raises OSError."""
-    if (checksum := _adapter_checksum(run_dir)) is not None:
-        replace_durably(run_dir / _ADAPTER_CHECKSUM, checksum)
+def record_as_ours(run_dir: Path, entry: str) -> None:
+    """Note that the run itself has written its ``ADAPTER`` or ``CONFIG``, if that exists. Raises OSError."""
+    if (checksum := _checksum(run_dir, entry)) is not None:
+        replace_durably(_checksum_file(run_dir, entry), checksum)
 
 
-def has_users_adapter(run_dir: Path) -> bool:
-    """Return whether the run folder has an adapter that the run itself has not written. Raises OSError."""
-    if not (run_dir / ADAPTER / ADAPTER_CONFIG).is_file():
+def is_users(run_dir: Path, entry: str) -> bool:
+    """Return whether the folder has an ``ADAPTER`` or ``CONFIG`` that the run has not written.
+
+    Raises:
+        OSError: If a file cannot be read.
+    """
+    if entry == ADAPTER:
+        exists = (run_dir / ADAPTER / ADAPTER_CONFIG).is_file()
+    else:
+        exists = _has_configuration(run_dir)
+    if not exists:
         return False
-    recorded = run_dir / _ADAPTER_CHECKSUM
-    return not recorded.is_file() or recorded.read_bytes() != _adapter_checksum(run_dir)
+    recorded = _checksum_file(run_dir, entry)
+    return not recorded.is_file() or recorded.read_bytes() != _checksum(run_dir, entry)
 
 
-def _adapter_checksum(run_dir: Path) -> bytes | None:
-    weights = run_dir / ADAPTER / ADAPTER_MODEL
-    if not weights.is_file():
+def _checksum_file(run_dir: Path, entry: str) -> Path:
+    return (run_dir / entry).with_suffix(".sha256")
+
+
+def _checksum(run_dir: Path, entry: str) -> bytes | None:
+    checked = run_dir / _CHECKED_FILES[entry]
+    if not checked.is_file():
         return None
-    with weights.open("rb") as file:
+    with checked.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest().encode()
 
 

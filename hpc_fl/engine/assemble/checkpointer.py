@@ -16,9 +16,10 @@ from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.pretrained import (
     ADAPTER,
     ADAPTER_CONFIG,
+    CONFIG,
     PretrainedFolder,
-    has_users_adapter,
-    record_adapter,
+    is_users,
+    record_as_ours,
     remove_configuration,
 )
 from hpc_fl.checkpoint.split.remote import RemoteTensors
@@ -238,13 +239,15 @@ class Checkpointer:
         write_model(state, path)
         if not self._is_pretrained:
             return ""
+        entry = ADAPTER if has_adapters(self.module) else CONFIG
         try:
-            if has_users_adapter(path.parent):
+            if is_users(path.parent, entry):
                 return (
-                    f"your code has written {path.parent / ADAPTER}, so from_pretrained loads that adapter. "
-                    "hpc-fl export --format pretrained writes the final one."
+                    f"your code has written {path.parent / entry}, so from_pretrained loads that one. "
+                    "hpc-fl export --format pretrained writes the run's own."
                 )
             obstacle = self._write_pretrained(state, path.parent)
+            record_as_ours(path.parent, entry)
         except Exception as error:  # The trained model is on disk already.
             reason = str(error) if isinstance(error, HpcFlError) else repr(error)
             return (
@@ -268,7 +271,6 @@ class Checkpointer:
                 f"hpc-fl export {shlex.quote(str(path))} --format pretrained"
             )
         folder.write(state, path, has_model=True)
-        record_adapter(path)
         return folder.obstacle
 
     def release(self) -> None:

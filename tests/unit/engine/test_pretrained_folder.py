@@ -342,6 +342,24 @@ def test_a_generation_configuration_of_the_users_outlasts_a_resume(tmp_path):
     assert hf.GenerationConfig.from_pretrained(job.run).max_new_tokens == 3
 
 
+def test_a_configuration_of_the_users_outlasts_a_resume(tmp_path):
+    job = Job(tmp_path, "bert")
+    model = job.train(None, rounds=1)
+    model.config.id2label = {0: "no", 1: "yes"}
+    model.config.save_pretrained(job.run)
+    job.train(None, resume=True)
+    assert hf.AutoConfig.from_pretrained(job.run).id2label == {0: "no", 1: "yes"}
+    assert "your code has written" in job.notices()[0]
+
+
+def test_the_runs_own_configuration_does_not_outlast_a_failure(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    job.train(None, rounds=1)
+    monkeypatch.setattr("hpc_fl.engine.assemble.pretrained._configuration", lambda _: 1 / 0)
+    job.train(None, resume=True)
+    assert not (job.run / "config.json").exists()
+
+
 def test_an_adapter_of_an_earlier_end_does_not_outlast_a_failure(tmp_path, monkeypatch):
     job = Job(tmp_path)
     job.train(job.adapted, rounds=1)
