@@ -39,7 +39,7 @@ def export(
         str | None, typer.Option("--party", help="Export this party's model, by name or number.")
     ] = None,
 ) -> None:
-    """Export a model as a PyTorch state dict or a folder for from_pretrained, or its coefficients as CSV.
+    """Export a state dict, a pretrained folder, or coefficients as CSV.
 
     A state dict is for module.load_state_dict. Unless --small is given, loading it does not need hpc_fl.
     """
