@@ -7,7 +7,8 @@ _library = torch.library.Library("aten", "IMPL")
 
 def _product(*operands, **_factors):
     left, right = operands[-2:]
-    return left.new_zeros((*left.shape[:-1], right.shape[-1]))
+    with torch._C.DisableTorchFunction():  # A mode does not see into a real kernel either.
+        return left.new_zeros((*left.shape[:-1], right.shape[-1]))
 
 
 def install():
