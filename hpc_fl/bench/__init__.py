@@ -1,14 +1,19 @@
 """Benchmarks, each of which compares its measurements with a baseline from the same run."""
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
+from typing import Final
 
 from hpc_fl.bench.catalog import BENCHMARKS, Options
+from hpc_fl.core.own_files import require_output
 from hpc_fl.errors import ConfigError
 
 __all__ = ["BENCHMARKS", "BenchmarkOptions", "run_benchmark"]
+
+_OUTPUT_OPTIONS: Final = ("plot", "figure", "record")
 
 
 class BenchmarkOptions(dict[str, str]):
@@ -106,7 +111,12 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     show = getattr(module, "show", print_records)
     head = header(name)
     records = list[Record]()
+    outputs = {key: Path(value) for key, _, value in pairs if key in _OUTPUT_OPTIONS and value}
+    inputs = [value for key, _, value in pairs if key not in outputs and os.path.isfile(value)]  # noqa: PTH113
+    for key, output in outputs.items():
+        require_output(key, output, inputs)
     if json_file is not None:
+        require_output("--json", json_file, inputs)
         # Fail now, not after the first case, if the file cannot be written.
         write_records(json_file, head, records)
     column_titles = f"\n{TITLES}" if show is print_records else ""

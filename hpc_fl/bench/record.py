@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, Literal, Self
 
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.versions import versions
 from hpc_fl.errors import HpcFlError
 
@@ -186,7 +187,7 @@ def _processor() -> str:
 def write_records(path: Path, head: dict[str, Any], records: Sequence[Record]) -> None:
     """Write the header ``head`` and the records as one JSON list, or raise :class:`HpcFlError`."""
     try:
-        path.write_text(json.dumps([head, *map(asdict, records)], indent=2) + "\n")
+        replace_durably(path, json.dumps([head, *map(asdict, records)], indent=2).encode() + b"\n")
     except OSError as error:
         raise HpcFlError(f"{path}: cannot be written ({error.strerror})") from error
 

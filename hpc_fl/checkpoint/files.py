@@ -20,7 +20,6 @@ from hpc_fl.checkpoint import migrations
 from hpc_fl.checkpoint.lazy import byte_chunks
 from hpc_fl.checkpoint.writing import Chunk, write_files
 from hpc_fl.checkpoint.writing import FileRecord as FileRecord  # noqa: PLC0414 - part of the manifest
-from hpc_fl.core.filesystem import sync_folder
 from hpc_fl.errors import CheckpointError
 
 MANIFEST: Final = "manifest.json"
@@ -54,14 +53,6 @@ def write_durably(path: Path, chunks: Iterable[Chunk]) -> FileRecord:
     return write_files({path: chunks})[path]
 
 
-def replace_durably(path: Path, data: bytes) -> None:
-    """Replace the content of `path` atomically and sync it to disk. Raises OSError."""
-    temporary = path.with_name(f"{path.name}.tmp")
-    write_durably(temporary, [data])
-    temporary.replace(path)
-    sync_folder(path.parent)
-
-
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:
     """Write `tensors`, which may be lazy or on any device, to `path` in chunks and wait for the disk.
 
@@ -81,13 +72,15 @@ def require_writable(tensors: Mapping[str, Tensor]) -> None:
             )
 
 
-def tensor_chunks(tensors: Mapping[str, Tensor]) -> Iterator[Chunk]:
+def tensor_chunks(
+    tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None
+) -> Iterator[Chunk]:
     """Yield a safetensors file in chunks: the header's length, the JSON header, then each tensor's bytes."""
     require_writable(tensors)
     # The library's order: with wider elements first, each tensor is aligned for whoever maps the file.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
     tensors = {name: tensors[name] for name in names}
-    entries: dict[str, dict[str, object]] = {}
+    entries: dict[str, Mapping[str, object]] = {} if metadata is None else {RESERVED_NAME: metadata}
     offset = 0
     for name, tensor in tensors.items():
         end = offset + tensor.numel() * tensor.element_size()

@@ -17,8 +17,9 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from hpc_fl.checkpoint.files import DamagedError, FileRecord, replace_durably, write_tensors
+from hpc_fl.checkpoint.files import DamagedError, FileRecord, write_tensors
 from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.core.outputs import replace_durably, replacing
 
 FROZEN: Final = "frozen"
 """The key, in a checkpoint's metadata, that is there if its model file lacks the frozen weights.
@@ -37,12 +38,8 @@ def write_frozen(root: Path, name: str, tensors: Mapping[str, Tensor]) -> None:
         if path.stat().st_size == _record(path).size:
             return
     root.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_suffix(".tmp")
-    try:
-        record = write_tensors(temporary, tensors)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with replacing(path) as draft:
+        record = write_tensors(draft, tensors)
     replace_durably(path.with_suffix(".json"), json.dumps(asdict(record)).encode())
 
 

@@ -13,14 +13,16 @@ from typing import Final
 
 from hpc_fl.core import lock_file
 from hpc_fl.core.lock_file import Holder
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
 LOCK: Final = "lock.json"
+_NEW_FOLDER: Final = "new folder"
 
 
 @contextmanager
-def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
+def locked(folder: Path, job: tuple[str, int] | None = None, *, is_new: bool = False) -> Iterator[None]:
     """Hold the lock on a run folder, creating the folder if needed. Only one rank of a job calls this.
 
     If a holder exists, this waits until it renews the lock or is found dead. A holder on another machine is
@@ -31,6 +33,7 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
         folder: The run folder.
         job: The id and generation of an elastic run. It takes the lock of an earlier generation at once,
             and after an exception leaves its own for the next generation or for :func:`release`.
+        is_new: Whether the caller has just created the folder, which then goes again if it stays empty.
 
     Raises:
         ConfigError: If a live job holds the folder. The message identifies that job.
@@ -58,15 +61,18 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
             print_and_log(__name__, logging.ERROR, message)
             os._exit(EXIT_FAILURE)
 
+    me[_NEW_FOLDER] = is_new or not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
+    with suppress(FileNotFoundError):
+        if (content := lock_file.read_holder(path).holder) and "token" not in content:
+            raise ConfigError(f"--run-dir: {path} is no lock of a run; move it, or choose another folder")
     while not lock_file.try_create(path, me):
         if (holder := lock_file.wait_for_dead_holder(path, me, refuse, is_superseded)) is None:
             continue
         if is_superseded(holder):
             # Replace the file atomically, so that no other job finds the folder unlocked in between.
-            draft = path.with_name(f"{LOCK}.next")
-            draft.write_text(json.dumps(me))
-            draft.replace(path)
+            me[_NEW_FOLDER] = holder.get(_NEW_FOLDER, False)
+            replace_durably(path, json.dumps(me).encode())
             break
         lock_file.remove(path, holder)
 
@@ -79,8 +85,7 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
     finally:
         if not leaves_lock:
             with suppress(OSError):
-                lock_file.remove(path, me)
-                folder.rmdir()  # only where nothing was written
+                _unlock(folder, me)
 
 
 def release(folder: Path, job: tuple[str, int]) -> None:
@@ -89,8 +94,14 @@ def release(folder: Path, job: tuple[str, int]) -> None:
         holder, _ = lock_file.read_holder(folder / LOCK)
         run_id, generation = job
         if _generations_apart(holder, {"run": [run_id, generation + 1]}) < 0:
-            lock_file.remove(folder / LOCK, holder)
-            folder.rmdir()  # only where nothing was written
+            _unlock(folder, holder)
+
+
+def _unlock(folder: Path, holder: Holder) -> None:
+    """Remove the lock, and a folder that was made for it and has stayed empty. Raises OSError."""
+    lock_file.remove(folder / LOCK, holder)
+    if holder.get(_NEW_FOLDER):
+        folder.rmdir()
 
 
 def _generations_apart(holder: Holder, me: Holder) -> int:

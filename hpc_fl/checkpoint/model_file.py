@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +17,8 @@ from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.checkpoint.torch_file import write_torch_file
 from hpc_fl.checkpoint.writing import write_without_hash
-from hpc_fl.core.output_paths import replaceable
+from hpc_fl.core.outputs import replacing
+from hpc_fl.core.own_files import require_output
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import CheckpointError, ConfigError
@@ -34,7 +35,7 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
 
     Args:
         state: The tensors, which may be lazy or on any device.
-        output: The file to write, which is also returned.
+        output: The file to write, which is also returned. It may be a link, a pipe or a device.
         kind: A key of FORMATS.
 
     Raises:
@@ -43,29 +44,15 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
     """
     if kind not in FORMATS:
         raise ConfigError(f"--format: got {kind!r}, expected {' or '.join(FORMATS)}")
-    temporary = output.with_name(f"{output.name}.tmp")
     try:
-        FORMATS[kind](temporary, state)
-        temporary.replace(output)
+        with replacing(output) as draft:
+            FORMATS[kind](draft, state)
     except (OSError, RuntimeError) as error:
         cause = error if isinstance(error, OSError) else error.__context__  # torch wraps it
         raise CheckpointError(
             f"{output} cannot be written ({getattr(cause, 'strerror', None) or error}); checkpoints have the "
             "model, too: hpc-fl export RUN_DIR -o FILE writes it elsewhere"
         ) from error
-    finally:
-        with suppress(OSError):
-            temporary.unlink()
-    return output
-
-
-def write_export(state: Mapping[str, Tensor], output: Path, kind: str) -> Path:
-    """Like :func:`write_model`, for a path of the user's, which may be a link, a pipe or a device."""
-    try:
-        with replaceable(output) as file:
-            write_model(state, file, kind)
-    except OSError as error:
-        raise CheckpointError(f"{output} cannot be written ({error.strerror}); choose another") from error
     return output
 
 
@@ -85,14 +72,16 @@ def export_model(
 
     Raises:
         CheckpointError: If the checkpoint is missing or altered, or the file cannot be written.
-        ConfigError: If ``kind`` is unknown.
+        ConfigError: If ``kind`` is unknown, or ``output`` is a file of a run or cannot be written.
     """
+    if output is not None:
+        require_output("output", output)
     folder = find_checkpoint(run_dir, round)
     if (state := read_model(folder, lazy=True)) is None:
         raise CheckpointError(
             f"{folder} has the parties' state only: hpc-fl export {run_dir} makes the model"
         )
-    return write_export(state, output or run_dir / f"{folder.name}.{kind}", kind)
+    return write_model(state, output or run_dir / f"{folder.name}.{kind}", kind)
 
 
 def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:

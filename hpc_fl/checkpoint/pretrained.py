@@ -8,9 +8,8 @@ Each checkpoint of such a model stores a :class:`PretrainedFolder`, which says h
 
 from __future__ import annotations
 
-import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -18,12 +17,15 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.checkpoint.files import DamagedError, replace_durably
+from hpc_fl.checkpoint.files import DamagedError, tensor_chunks
 from hpc_fl.checkpoint.lazy import materialize
-from hpc_fl.checkpoint.model_file import write_model
+from hpc_fl.checkpoint.model_folder import ModelFolder, is_inside
+from hpc_fl.checkpoint.rearranged import Layout, rearrange
 from hpc_fl.checkpoint.store import MODEL, PRETRAINED, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
-from hpc_fl.errors import CheckpointError
+from hpc_fl.checkpoint.writing import write_without_hash
+from hpc_fl.core.own_files import OTHER_WEIGHTS, is_run_folder, require_no_run_file
+from hpc_fl.errors import CheckpointError, ConfigError, few
 
 CONFIG: Final = "config.json"
 GENERATION_CONFIG: Final = "generation_config.json"
@@ -33,8 +35,8 @@ ADAPTER_MODEL: Final = "adapter_model.safetensors"
 COMPUTED: Final = "computed/"
 """The start of the key of a tensor that PEFT computes from the weights, such as an encoded prompt."""
 _DESCRIPTION: Final = "description.json"
-_CHECKED_FILES: Final = {ADAPTER: f"{ADAPTER}/{ADAPTER_MODEL}", CONFIG: CONFIG}
-"""For an entry of a run folder, the file whose checksum shows whether the run itself has written it."""
+_METADATA: Final = {"format": "pt"}
+"""What ``save_pretrained`` writes into a file's header. Some releases of transformers fail without it."""
 
 
 @dataclass(frozen=True)
@@ -43,105 +45,83 @@ class PretrainedFolder:
 
     Attributes:
         texts: The text of each configuration file, by its path in the folder.
-        weights: For each safetensors file, the ``state_dict`` key behind each of the file's keys.
+        weights: For each safetensors file, the layout of each of its tensors, which is mostly just a key.
         tensors: The tensors that ``weights`` names, but that the stored ``state_dict`` lacks.
         obstacle: Why the model has no such folder, and what to do. If it is set, the rest is empty.
+        base: The folder from which the pretrained model was loaded, or "".
+
+    Raises:
+        CheckpointError: If a file would lie outside the folder.
     """
 
     texts: dict[str, str] = field(default_factory=dict)
-    weights: dict[str, dict[str, str]] = field(default_factory=dict)
+    weights: dict[str, dict[str, Layout]] = field(default_factory=dict)
     tensors: dict[str, Tensor] = field(default_factory=dict)
     obstacle: str = ""
+    base: str = ""
+
+    def __post_init__(self) -> None:
+        if outside := [name for name in self.names if not is_inside(name)]:
+            raise CheckpointError(f"{outside[0]} would lie outside the folder; give the adapter a plain name")
+
+    @property
+    def names(self) -> list[str]:
+        """The paths of all files in the folder."""
+        return [*self.weights, *self.texts]
 
     def encode(self) -> dict[str, Tensor]:
         """Return the tensors of a checkpoint's file, which :func:`read_pretrained` reads."""
-        description = json.dumps({"texts": self.texts, "weights": self.weights, "obstacle": self.obstacle})
-        as_bytes = torch.frombuffer(bytearray(description.encode()), dtype=torch.uint8)
+        description = {key: value for key, value in vars(self).items() if key != "tensors"}
+        as_bytes = torch.frombuffer(bytearray(json.dumps(description).encode()), dtype=torch.uint8)
         return self.tensors | {_DESCRIPTION: as_bytes}
 
-    def write(self, state: Mapping[str, Tensor], path: Path, *, has_model: bool = False) -> None:
-        """Write the files into the folder ``path``, the configurations last.
+    def write(self, state: Mapping[str, Tensor], path: Path, omitted: Collection[str] = ()) -> None:
+        """Write the files but those ``omitted`` into a new folder, from a ``state_dict``. Raises OSError."""
+        tensors = self.tensors | dict(state)
+        for name in self.names:
+            if name in omitted:
+                continue
+            file = path / name
+            file.parent.mkdir(parents=True, exist_ok=True)
+            if name in self.texts:
+                file.write_text(self.texts[name], encoding="utf-8")
+            else:
+                content = {key: rearrange(layout, tensors) for key, layout in self.weights[name].items()}
+                write_without_hash(file, tensor_chunks(content, _METADATA))
 
-        Args:
-            state: The module's ``state_dict``, whose tensors may be lazy.
-            path: The folder, which is created if need be.
-            has_model: Whether this is the run folder, whose ``model.safetensors`` holds ``state`` already.
-                Its generation configuration stays, because the user may have saved another.
+    def export(self, state: Mapping[str, Tensor], path: Path) -> None:
+        """Write the files into the user's folder, in place of an earlier export. Other files stay.
 
         Raises:
-            CheckpointError: If a file cannot be written, or ``config.json`` belongs to something else.
+            ConfigError: If the folder is a run's, or holds a model that no export has written.
+            CheckpointError: If a file cannot be written. The folder is then as it was.
         """
-        tensors = self.tensors | dict(state)
+        require_no_run_file("--output", path)
+        if is_run_folder(path):
+            raise ConfigError(f"--output: {path} holds a run; choose another folder")
+        if str(path.resolve()) == self.base:
+            raise ConfigError(
+                f"--output: {path} holds the model that the run began with; choose another folder"
+            )
+        if path.exists() and not path.is_dir():
+            raise ConfigError(
+                f"--output: {path} is a file, and --format pretrained writes a folder; choose another"
+            )
+
         try:
-            if CONFIG in self.texts:
-                remove_configuration(path)
-                if (path / CONFIG).exists():
-                    raise CheckpointError(f"{path / CONFIG} exists, and is no configuration of transformers")
-            for name, sources in self.weights.items():
-                if name != MODEL or not has_model:
-                    content = {key: tensors[source] for key, source in sources.items()}
-                    write_model(content, _new_file(path, name))
-            for name, text in self.texts.items():
-                if has_model and name == GENERATION_CONFIG and (path / name).exists():
-                    continue
-                replace_durably(_new_file(path, name), text.encode())
+            folder = ModelFolder(path)
+            if foreign := folder.foreign(dict.fromkeys([*self.names, MODEL, *OTHER_WEIGHTS, ADAPTER_CONFIG])):
+                raise ConfigError(
+                    f"--output: {path} holds {few(foreign, 3)}, of which no export has a record; choose "
+                    "another folder, or remove that model yourself"
+                )
+            # An adapter may have an exported model beside it as its base, so each replaces only its own kind.
+            is_adapter = CONFIG not in self.texts
+            outdated = [name for name in folder.recorded() if name.startswith(f"{ADAPTER}/") == is_adapter]
+            with folder.replacing(set(outdated).difference(self.names)) as draft:
+                self.write(state, draft)
         except OSError as error:
-            raise CheckpointError(f"{error.filename or path} cannot be written ({error.strerror})") from error
-
-
-def _new_file(folder: Path, name: str) -> Path:
-    """Return the path of a file in ``folder``, and create the folders above it."""
-    if Path(name).is_absolute() or ".." in Path(name).parts:
-        raise CheckpointError(f"the file {name} would lie outside {folder}; give the adapter a plain name")
-    file = folder / name
-    file.parent.mkdir(parents=True, exist_ok=True)
-    return file
-
-
-def remove_configuration(path: Path) -> None:
-    """Remove the configuration that transformers would load from a folder. Raises OSError."""
-    if _has_configuration(path):
-        (path / CONFIG).unlink()
-
-
-def _has_configuration(path: Path) -> bool:
-    file = path / CONFIG
-    # A user's script may keep its own settings under that name.
-    return file.is_file() and b'"transformers_version"' in file.read_bytes()
-
-
-def record_as_ours(run_dir: Path, entry: str) -> None:
-    """Note that the run itself has written its ``ADAPTER`` or ``CONFIG``, if that exists. Raises OSError."""
-    if (checksum := _checksum(run_dir, entry)) is not None:
-        replace_durably(_checksum_file(run_dir, entry), checksum)
-
-
-def is_users(run_dir: Path, entry: str) -> bool:
-    """Return whether the folder has an ``ADAPTER`` or ``CONFIG`` that the run has not written.
-
-    Raises:
-        OSError: If a file cannot be read.
-    """
-    if entry == ADAPTER:
-        exists = (run_dir / ADAPTER / ADAPTER_CONFIG).is_file()
-    else:
-        exists = _has_configuration(run_dir)
-    if not exists:
-        return False
-    recorded = _checksum_file(run_dir, entry)
-    return not recorded.is_file() or recorded.read_bytes() != _checksum(run_dir, entry)
-
-
-def _checksum_file(run_dir: Path, entry: str) -> Path:
-    return (run_dir / entry).with_suffix(".sha256")
-
-
-def _checksum(run_dir: Path, entry: str) -> bytes | None:
-    checked = run_dir / _CHECKED_FILES[entry]
-    if not checked.is_file():
-        return None
-    with checked.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest().encode()
+            raise CheckpointError(f"{path} cannot be written ({error.strerror}); choose another") from error
 
 
 def read_pretrained(checkpoint: Path) -> PretrainedFolder:
@@ -164,4 +144,4 @@ def read_pretrained(checkpoint: Path) -> PretrainedFolder:
         raise CheckpointError(f"{checkpoint.name}: {error}; choose another --round") from error
     if description["obstacle"]:
         raise CheckpointError(f"--format pretrained: {description['obstacle']}")
-    return PretrainedFolder(description["texts"], description["weights"], tensors)
+    return PretrainedFolder(tensors=tensors, **description)

@@ -121,6 +121,15 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
     return load_config(path, overrides)
 
 
+def files_read(settings: list[str] | None, config: Config | None) -> list[Path | str | None]:
+    """Return the configuration's file, and the files and folders that it names."""
+    from hpc_fl.config.scopes import leaves
+    from hpc_fl.sites.policy.paths import files_to_open
+
+    named = {} if config is None else files_to_open(leaves(config.model_dump(mode="json")))
+    return [split_settings(settings or [])[0], *(path for paths in named.values() for path in paths)]
+
+
 def for_later_jobs(runs: Mapping[str, Config], resumed: Path | None) -> dict[str, Config]:
     """Print the warnings about the runs' settings, and return the configurations to write for their jobs.
 

@@ -26,7 +26,6 @@ from hpc_fl.comm.launch.supervisor import SSH_FAILED, Supervisor, agent_command
 from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch import addresses
-from hpc_fl.core.output_paths import replaceable
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError
 
@@ -164,8 +163,7 @@ def quiet_torch() -> None:
 
 def _write_ticket(coordinator: "Coordinator", path: Path) -> None:
     try:
-        with replaceable(path) as file:
-            coordinator.ticket.write(file)
+        coordinator.ticket.write(path)
     except OSError as error:
         raise ConfigError(f"--ticket: cannot write {path} ({error.strerror}); choose another file") from error
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,6 +11,8 @@ import typer
 
 from hpc_fl.cli.app import Folder, app
 from hpc_fl.cli.help import examples
+from hpc_fl.core.outputs import FileSet, is_stream, replace_durably
+from hpc_fl.core.own_files import require_output, require_own
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -47,9 +51,8 @@ def export(
     from hpc_fl.checkpoint.model_file import (
         find_checkpoint,
         lacks_frozen_weights,
-        read_model,
         read_party,
-        write_export,
+        write_model,
     )
     from hpc_fl.engine.rundir import RunDir
 
@@ -59,45 +62,46 @@ def export(
     lazy = kind != "csv"  # Large tensors stay on disk until they are written.
     _check_format(kind, small=small)
 
-    if party is None:
-        stored_state = read_model(checkpoint, lazy=lazy)
-        name = checkpoint.name
-        # The state is empty if each party has its own layers, and None in the oldest checkpoint format.
-        if stored_state == {}:
-            raise ConfigError(
-                f"{run_dir}: no site has the whole model; use --party NAME for this site's layers"
-            )
-        state = _rebuild_state_dict(run, checkpoint) if stored_state is None else stored_state
-    else:
-        state = read_party(checkpoint, party, lazy=lazy)
-        name = f"{checkpoint.name}-{party.replace('/', '-')}"
+    name = checkpoint.name if party is None else f"{checkpoint.name}-{party.replace('/', '-')}"
+    if small:
+        name = f"{name}-small"
+    output = output or run.output(f"{name}.{kind}")
+    # A model that was trained on tables needs their fitted preprocessing, so that is exported too.
+    preprocessing_file = None
+    if kind != "pretrained":
+        require_output("--output", output)
+        if run.recipe.exists():
+            preprocessing_file = output.with_name(f"{output.stem}-preparation.json")
+            require_own(preprocessing_file, _is_preprocessing, "or choose another --output")
+
+    state = (
+        _global_state(run, checkpoint, lazy=lazy)
+        if party is None
+        else read_party(checkpoint, party, lazy=lazy)
+    )
     if small:
         state = quantize_lazily(state)
-        name = f"{name}-small"
 
-    output = output or run.output(f"{name}.{kind}")
     if kind == "pretrained":
         typer.echo(_export_pretrained(checkpoint, state, output, of_party=party is not None))
         return
-    if kind == "csv":
-        from hpc_fl.sites.export.coefficients import write_coefficients
+    with _with_preprocessing(output, preprocessing_file, run) as file:
+        if kind == "csv":
+            from hpc_fl.sites.export.coefficients import write_coefficients
 
-        written = write_coefficients(run, state, output)
-    else:
-        written = write_export(state, output, kind)
-    typer.echo(written)
+            write_coefficients(run, state, file)
+        else:
+            write_model(state, file, kind)
+    typer.echo(output)
 
     if lacks_frozen_weights(checkpoint):
         typer.echo(
-            f"note: {written} lacks frozen weights (checkpoint.frozen=false, or quantised ones that "
+            f"note: {output} lacks frozen weights (checkpoint.frozen=false, or quantised ones that "
             "safetensors cannot hold). Load it into your own model "
             "with strict=False.",
             err=True,
         )
-    # A model that was trained on tables needs their fitted preprocessing, so that is exported too.
-    if run.recipe.exists():
-        preprocessing_file = written.with_name(f"{written.stem}-preparation.json")
-        preprocessing_file.write_text(run.recipe.read_text())
+    if preprocessing_file is not None:
         typer.echo(preprocessing_file)
         if _fitted_despite_noise(run):
             typer.echo(
@@ -119,6 +123,7 @@ def apply_model(
     from hpc_fl.engine.rundir import RunDir
     from hpc_fl.sites.export.apply import score, write_scores
 
+    require_output("--output", output, [table])
     scores = score(RunDir(run_dir), table, round_, id_)
     write_scores(scores, output, id_)
     for remark in scores.remarks:
@@ -135,20 +140,53 @@ def _check_format(kind: str, *, small: bool) -> None:
         raise ConfigError("--small quantises weights, and --format csv writes coefficients; remove --small")
 
 
+def _global_state(run: RunDir, checkpoint: Path, *, lazy: bool) -> dict[str, Tensor]:
+    from hpc_fl.checkpoint.model_file import read_model
+
+    state = read_model(checkpoint, lazy=lazy)
+    # The state is empty if each party has its own layers, and None in the oldest checkpoint format.
+    if state == {}:
+        raise ConfigError(f"{run.path}: no site has the whole model; use --party NAME for this site's layers")
+    return _rebuild_state_dict(run, checkpoint) if state is None else state
+
+
+def _is_preprocessing(content: bytes) -> object:
+    from hpc_fl.tables import Preprocessor
+
+    return Preprocessor.loads(content.decode())
+
+
+@contextmanager
+def _with_preprocessing(output: Path, preprocessing_file: Path | None, run: RunDir) -> Iterator[Path]:
+    """Yield the file to write for ``output``, which then appears together with the run's preprocessing."""
+    if preprocessing_file is None:
+        yield output
+        return
+    try:
+        if is_stream(output) or output.is_symlink():  # The model goes to another folder, or to none.
+            yield output
+            replace_durably(preprocessing_file, run.recipe.read_bytes())
+            return
+        with FileSet(output.parent, output.name).replacing() as draft:
+            yield draft / output.name
+            (draft / preprocessing_file.name).write_bytes(run.recipe.read_bytes())
+    except OSError as error:
+        raise ConfigError(
+            f"--output: {output} cannot be written ({error.strerror}); choose another"
+        ) from error
+
+
 def _export_pretrained(checkpoint: Path, state: dict[str, Tensor], output: Path, *, of_party: bool) -> Path:
     """Write the folder ``output``, and return the path to pass to ``from_pretrained``."""
     from hpc_fl.checkpoint.pretrained import ADAPTER, COMPUTED, CONFIG, read_pretrained
-    from hpc_fl.engine.rundir import RunDir
 
     folder = read_pretrained(checkpoint)
-    if RunDir(output).holds_run() or output.resolve().parent == checkpoint.resolve().parent:
-        raise ConfigError(f"--output: {output} holds a run or a checkpoint; choose another folder")
     if of_party and any(key.startswith(COMPUTED) for key in folder.tensors):
         raise ConfigError(
             "--party: PEFT computes this kind of adapter from the weights, and the checkpoint has only the "
             "global model's. Export the party's state dict with --format safetensors."
         )
-    folder.write(state, output)
+    folder.export(state, output)
     return output if CONFIG in folder.texts else output / ADAPTER
 
 

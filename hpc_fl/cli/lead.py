@@ -117,10 +117,8 @@ def _check_run(config: Config, names: list[str], new_folder: Path | None) -> Non
         raise ConfigError(
             f"exchange.secure: got {len(names)} sites, but hiding each site's update needs at least 3"
         )
-    if new_folder is not None and RunDir(new_folder).holds_run():
-        raise ConfigError(
-            f"--run-dir: {new_folder} holds a run; add --resume to continue it, or choose another folder"
-        )
+    if new_folder is not None:
+        RunDir(new_folder).require_unused(config)
     if (least := getattr(config.data, "least", DEFAULT_LEAST)) < DEFAULT_LEAST:
         text = f"data.least: got {least}, but a site keeps {DEFAULT_LEAST} unless it sets data.least itself"
         print_and_log(__name__, logging.WARNING, f"warning: {text}")

@@ -5,14 +5,15 @@ from typing import Annotated
 
 import typer
 
-from hpc_fl.cli.app import Settings, app, load
+from hpc_fl.cli.app import Settings, app, files_read, load
 from hpc_fl.cli.help import examples
 from hpc_fl.comm.launch.python import module_command
+from hpc_fl.core.own_files import require_output, require_own
 from hpc_fl.core.telemetry.units import wide_terminal
 from hpc_fl.errors import ConfigError
 
 MACHINE = Path("machine.yaml")
-OUTPUT = "The machine file to write, for hpc-fl predict."
+OUTPUT = "The machine file to write, for hpc-fl predict (default: machine.yaml)."
 RANKS = "Start this many ranks with mpirun. Omit it under mpirun or srun."
 NODES = "The number of nodes (default: enough to give every rank a core, or one per rank if unknown)."
 GBIT = "Payload bandwidth between nodes in Gbit/s, each way. Overrides the machine file."
@@ -28,7 +29,7 @@ SIMULATE = "Simulate round by round: stragglers=0.05,slowdown=3,jitter=0.1,lifet
 def probe(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
-    output: Annotated[Path, typer.Option("-o", "--output", help=OUTPUT)] = MACHINE,
+    output: Annotated[Path | None, typer.Option("-o", "--output", help=OUTPUT)] = None,
 ) -> None:
     """Measure this machine's links and kernels for hpc-fl predict.
 
@@ -43,8 +44,8 @@ def probe(
     if ranks is not None:
         if (launcher := started_by()) is not None:
             raise ConfigError(f"-n: {launcher} started this process already; leave -n out")
-        _require_writable(output)
-        program = [*module_command(), "probe", *(settings or []), "--output", str(output)]
+        _require_free(output, files_read(settings, config))
+        program = [*module_command(), "probe", *(settings or []), "--output", str(output or MACHINE)]
         raise typer.Exit(launch(ranks, program))
 
     from hpc_fl.cluster.prediction.display import machine_table
@@ -53,23 +54,23 @@ def probe(
     transport = runtime.start()
     with runtime.guard(transport):
         if transport.rank == 0:
-            _require_writable(output)
+            _require_free(output, files_read(settings, config))
         runtime.set_threads(transport, None)
         machine = measure_machine(transport, config)
         if transport.rank == 0:
-            machine.save(output)
+            machine.save(output or MACHINE)
             wide_terminal().print(machine_table(machine))
-            typer.echo(output)
+            typer.echo(output or MACHINE)
 
 
-def _require_writable(output: Path) -> None:
-    """Raise :class:`ConfigError` if ``output`` cannot be written. An existing file is left unchanged."""
-    try:
-        output.open("a").close()
-    except OSError as error:
-        raise ConfigError(
-            f"--output: {output}: cannot be written ({error.strerror}); choose another file"
-        ) from error
+def _require_free(output: Path | None, inputs: list[Path | str | None]) -> None:
+    """Raise :class:`ConfigError` unless the machine file may be written, by default as machine.yaml."""
+    from hpc_fl.cluster.prediction.machine import Machine
+
+    require_output("--output", output or MACHINE, inputs)
+    if output is None:  # A file that the user has written or edited does not equal its own dump.
+        advice = f"or replace it with --output {MACHINE}"
+        require_own(MACHINE, lambda content: content in (b"", Machine.load(MACHINE).dump()), advice)
 
 
 @app.command(epilog=examples("predict my.yaml -m machine.yaml -n 512 --nodes 64"))
@@ -102,6 +103,9 @@ def predict(
     if latency_us is not None and not 0 <= latency_us < float("inf"):
         raise ConfigError(f"--latency-us: got {latency_us:g}, expected 0 or more")
 
+    config = load(settings)
+    if plot is not None:
+        require_output("--plot", plot, [machine, *files_read(settings, config)])
     size = None if parameters is None else int(parameters)
     speeds = ASSUMED if machine is None else Machine.load(machine)
     # Fill in missing codecs.
@@ -110,6 +114,6 @@ def predict(
 
     console = wide_terminal()
     for part in answer(
-        load(settings), speeds, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
+        config, speeds, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
     ):
         console.print(part, soft_wrap=isinstance(part, str))

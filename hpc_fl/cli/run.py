@@ -14,6 +14,7 @@ from hpc_fl.cli.app import app
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import Backend, ElasticBackend, Exports, Hostfile, Hosts, Layout, Spare, Spares, reject
 from hpc_fl.comm.launch.variables import export, user_variables
+from hpc_fl.core.own_files import require_output
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -159,6 +160,8 @@ def _run_over_store(
     """Run the program as an elastic job on the store backend, and return the job's exit code."""
     from hpc_fl.cli.coordinate import StoreJob, run_job
 
+    if ticket is not None:
+        require_output("--ticket", ticket, [*filter(os.path.isfile, program), layout.hostfile])
     places = layout.places()
     ranks = len(places) - layout.spares
     layout.require_ranks("--min-np", rules.min_ranks)

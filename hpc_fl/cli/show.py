@@ -5,11 +5,12 @@ from typing import Annotated
 
 import typer
 
-from hpc_fl.cli.app import Folder, Settings, app, load, warn_of_settings
+from hpc_fl.cli.app import Folder, Settings, app, files_read, load, warn_of_settings
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import reject
+from hpc_fl.core.own_files import require_output
 from hpc_fl.core.telemetry.units import terminal
-from hpc_fl.errors import EXIT_FAILURE, ModelError, listed
+from hpc_fl.errors import EXIT_FAILURE, ConfigError, ModelError, listed
 
 CLUSTER = "Test the kernels, exchanges and links of all ranks. Start it with mpirun, srun or torchrun."
 REPORT = "With --cluster: the report's file (default: doctor.json)."
@@ -33,7 +34,7 @@ def doctor(
     if cluster:
         from hpc_fl.cluster.checks.run import check_cluster
 
-        raise typer.Exit(check_cluster(json_file or Path("doctor.json"), timeout or 60.0))
+        raise typer.Exit(check_cluster(json_file, timeout or 60.0))
     reject({"--json": json_file, "--timeout": timeout}, "needs --cluster; add that, or remove this option")
     from hpc_fl.cluster.doctor import print_doctor
     from hpc_fl.comm.missing_gpus import why_gpus_unused
@@ -82,6 +83,12 @@ def compare(
     from hpc_fl.engine.report import comparison
     from hpc_fl.engine.report.groups import read_groups, unfinished, without_rounds
 
+    if csv is not None:
+        require_output("--csv", csv)
+    if output is not None:
+        require_output("--output", output)
+    if csv is not None and output is not None and csv.resolve() == output.resolve():
+        raise ConfigError(f"--csv and --output are both {csv}; give each its own file")
     groups = read_groups(runs, by or [])
     requirements = [comparison.Requirement.parse(text, groups) for text in require or []]
     if baseline is not None:
@@ -123,7 +130,10 @@ def data(
     from hpc_fl.engine import assemble
     from hpc_fl.engine.assemble.parts import read_divided
 
-    config, loaded = read_divided(load(settings))
+    config = load(settings)
+    if output is not None:
+        require_output("--output", output, files_read(settings, config))
+    config, loaded = read_divided(config)
     local = as_local(loaded)
     opened = loaded if isinstance(loaded, Dataset) else local  # Tables are preprocessed only once.
     for note in notes_of(opened):

@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 
 RANKS = "Start this many ranks. Omit it under mpirun, srun or torchrun, or to train in one process."
 RUN_DIR = "The run's folder (default: runs/NAME-DATE-TIME)."
-RESUME = "Resume from the newest checkpoint in --run-dir, or of the newest run with the configured name."
+RESUME = (
+    "Resume from the newest checkpoint in --run-dir, or of the last trained run with the configured name."
+)
 DRY_RUN = "Print the resolved configuration and the launch command, and exit."
 ELASTIC = "Continue with the others when a rank or a host is lost. The same as elastic.enabled=true."
 JOIN = "Join a running elastic job as one more worker. Give its folder, or a copy of its elastic.json."

@@ -27,6 +27,7 @@ from hpc_fl.comm.launch.python import module_command
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.load import dump_settings
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
@@ -137,7 +138,7 @@ def _submit(run: Path, config: Config) -> bool:
         run.mkdir(parents=True, exist_ok=True)
         if not file.exists() or file.read_text() != text:
             (run / _DONE).unlink(missing_ok=True)
-            file.write_text(text)
+            replace_durably(file, text.encode())
     except OSError as error:
         raise HpcFlError(f"{run}: cannot be written ({error.strerror}); choose another --run-dir") from error
     return not (run / _DONE).exists()

@@ -9,14 +9,13 @@ from __future__ import annotations
 import hmac
 import json
 import os
-import secrets
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
 from hpc_fl.comm.inherited import claim, is_inherited
-from hpc_fl.core.filesystem import create_private
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError
 
 TICKET_FILE: Final = "elastic.json"
@@ -99,13 +98,7 @@ class Ticket:
     def write(self, path: Path) -> None:
         """Write the ticket to a file that only its owner can read. Raises OSError."""
         content = {"address": self.address, "port": self.port, "secret": self.secret, "config": self.config}
-        draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
-        try:
-            with create_private(draft) as file:
-                file.write(json.dumps(content).encode())
-            draft.replace(path)
-        finally:
-            draft.unlink(missing_ok=True)
+        replace_durably(path, json.dumps(content).encode(), private=True, concurrent=True)
 
     @classmethod
     def read(cls, path: Path) -> Self:

@@ -6,14 +6,18 @@ Only the standard library is imported.
 import errno
 import logging
 import os
-from contextlib import AbstractContextManager
+import stat
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import BinaryIO, Final
 
 from hpc_fl.errors import ConfigError
 
 # fsync answers EINVAL, and mmap ENODEV. 524 is the kernel's own ENOTSUPP, which Cray's DVS and NFS pass on.
 _UNSUPPORTED: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV, 524})
+_OTHERS: Final = 0o077
+"""The permissions of the group and of other users."""
 
 logger = logging.getLogger(__name__)
 
@@ -45,15 +49,41 @@ def sync_folder(path: Path) -> None:
 def create_private(path: Path) -> BinaryIO:
     """Create a file that only its owner can read, or warn that the mount ignores modes. Raises OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    mode = os.fstat(descriptor).st_mode & 0o777
-    if mode & 0o077:  # The group or other users have some permission.
+    _warn_if_open(path.parent, os.fstat(descriptor).st_mode, 0o600)
+    return os.fdopen(descriptor, "wb")
+
+
+def is_shared_folder(folder: Path) -> bool:
+    """Return whether a folder is open to others, and not this user's to close, as is /tmp. Raises OSError."""
+    status = folder.stat()
+    if not status.st_mode & _OTHERS:
+        return False
+    if status.st_mode & stat.S_ISVTX:
+        return True
+    # A mount may show another owner for all files, so the owner of a new one tells who this user is there.
+    with NamedTemporaryFile(dir=folder, prefix=".hpc_fl-") as new_file:
+        return os.fstat(new_file.fileno()).st_uid != status.st_uid
+
+
+def make_private_folder(folder: Path) -> None:
+    """Create a folder, and let only its owner enter it, unless it is a shared one. Raises OSError."""
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    mode = folder.stat().st_mode
+    if mode & _OTHERS and not is_shared_folder(folder):
+        with suppress(PermissionError), IfSupported():  # The mount has fixed modes.
+            folder.chmod(stat.S_IMODE(mode) & ~_OTHERS)
+        _warn_if_open(folder, folder.stat().st_mode, 0o700)
+
+
+def _warn_if_open(folder: Path, mode: int, wanted: int) -> None:
+    if mode & _OTHERS:
         logger.warning(
             "%s ignores file permissions, so other users may be able to read a private file (mode %o, not "
-            "600). Restrict access to that folder, or use one on another file system.",
-            path.parent,
-            mode,
+            "%o). Restrict access to that folder, or use one on another file system.",
+            folder,
+            mode & 0o777,
+            wanted,
         )
-    return os.fdopen(descriptor, "wb")
 
 
 def expand_home(path: Path | str) -> Path:

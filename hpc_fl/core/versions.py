@@ -4,6 +4,7 @@ import platform
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -16,7 +17,7 @@ _PACKAGES: Final = (
 
 
 def versions() -> dict[str, Any]:
-    """Return the versions, commit, host, command line and time as JSON types. Missing packages are None."""
+    """Return the versions, commit, host, command and time as JSON types. Missing packages are None."""
     import torch
 
     return {
@@ -26,9 +27,15 @@ def versions() -> dict[str, Any]:
         "commit": git_commit(),
         "host": platform.node(),
         "system": platform.platform(),
-        "command": sys.argv,
+        "command": public_command(sys.argv),
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
     }
+
+
+def public_command(words: Sequence[str]) -> list[str]:
+    """Return a command line of hpc-fl, or only a script's name, because its arguments may be secrets."""
+    is_ours = bool(words) and f"/{words[0]}".endswith(("/hpc-fl", "/hpc_fl/__main__.py"))
+    return list(words if is_ours else words[:1])
 
 
 @cache

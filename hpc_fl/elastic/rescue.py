@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import secrets
-import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,8 @@ RESCUE: Final = "rescue"
 COMMIT: Final = "commit"
 """The key, in a checkpoint's metadata, of the id, the workers and the contents of its commit."""
 _DESCRIPTION: Final = "description"
+_FILE_NAME: Final = re.compile(r"worker.*-([0-9a-f]{64}\.safetensors|[0-9a-f]{8}\.tmp)")
+"""The name of a worker's file, or of its draft. The user may have a folder of that name too."""
 
 
 def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
@@ -104,5 +107,10 @@ def read_checkpoint(root: Path, round_: int, warn: Callable[[str], None]) -> lis
 
 
 def remove_rescues(run: Path) -> None:
-    """Remove the files, once a checkpoint has superseded them."""
-    shutil.rmtree(run / RESCUE, ignore_errors=True)
+    """Remove the workers' files, once a checkpoint has superseded them. Other files in the folder stay."""
+    files = [path for path in (run / RESCUE).glob("*") if _FILE_NAME.fullmatch(path.name)]
+    with suppress(OSError):  # Another rank is removing them, or the folder has other files.
+        for path in files:
+            path.unlink(missing_ok=True)
+        if files:
+            (run / RESCUE).rmdir()

@@ -4,7 +4,7 @@
 
     runs/digits-20261120-093000/
         config.yaml  versions.json  metrics.jsonl  events.jsonl  report.html  curves.png  trace.json
-        model.safetensors  topology.json  checkpoints/round-00000010/...  tensorboard/
+        model.safetensors  hpc_fl-files.json  topology.json  checkpoints/round-00000010/...  tensorboard/
         config.json  generation_config.json  or  adapter/     (for a model of transformers or PEFT)
 """
 
@@ -14,7 +14,7 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import reduce
 from operator import getitem
@@ -35,12 +35,16 @@ from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
+from hpc_fl.config.modes import Mode
 from hpc_fl.config.overrides import set_key
 from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
-from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
-from hpc_fl.core.versions import versions
-from hpc_fl.errors import ConfigError, HpcFlError
+from hpc_fl.core.filesystem import is_shared_folder, make_private_folder
+from hpc_fl.core.outputs import replace_durably
+from hpc_fl.core.own_files import MODEL_RECORD, OTHER_WEIGHTS, RUN_FILES, is_run_folder
+from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile, last_record
+from hpc_fl.core.versions import public_command, versions
+from hpc_fl.errors import ConfigError, HpcFlError, few
 
 logger = logging.getLogger(__name__)
 
@@ -124,6 +128,53 @@ class RunDir:
         """Return whether the folder contains a run, intact or damaged."""
         return any(file.exists() for file in (self.config, self.metrics, self.checkpoints))
 
+    def require_unused(self, config: Config, further: Iterable[str] = ()) -> None:
+        """Raise ConfigError if a new run would replace a file here, or could not keep its own files private.
+
+        ``further`` has patterns of the files that only this run's model adds.
+        """
+        if is_run_folder(self.path) and self.holds_run():
+            raise ConfigError(
+                f"--run-dir: {self.path} holds a run; add --resume to continue it, or choose another folder"
+            )
+        patterns = [*RUN_FILES, *OTHER_WEIGHTS, *further]
+        if config.mode is Mode.VERTICAL:
+            patterns.append("scores.csv")
+        taken = {str(path.relative_to(self.path)) for pattern in patterns for path in self.path.glob(pattern)}
+        if is_run_folder(self.path):  # A kill has ended a run before it had its configuration.
+            taken.discard(self.versions.name)
+        if taken:
+            raise ConfigError(
+                f"--run-dir: {self.path} holds {few(sorted(taken), 3)}, which the run's own files would "
+                "replace or hide; choose another folder, such as a new one inside it"
+            )
+        with suppress(OSError):  # There is no folder yet, or the run reports that it cannot write there.
+            if has_private_folder(config) and is_shared_folder(self.path):
+                raise ConfigError(
+                    f"--run-dir: other users share {self.path}, and only its owner may read the folder of a "
+                    "run with data.local or differential privacy; choose a new folder inside it"
+                )
+
+    def protect(self, config: Config) -> None:
+        """Close the folder to other users if the run is private. Raises HpcFlError if it is not writable."""
+        if has_private_folder(config):
+            try:
+                make_private_folder(self.path)
+            except OSError as error:
+                raise _unwritable(self.path, error) from error
+
+    def last_trained(self) -> float:
+        """Return the Unix time of the run's newest round, or of its start if it has had none.
+
+        The records say this, because an export, a report or a copy changes the times of the files.
+        """
+        for records in (self.metrics, self.path / "site.jsonl"):
+            with suppress(OSError, ValueError, TypeError, LookupError):
+                return float(last_record(records)["time"])
+        # The records of the first formats have no time.
+        files = (self.metrics, self.config, self.checkpoints)
+        return next(file.stat().st_mtime for file in files if file.exists())
+
     def kept_config(self) -> Config:
         """Load the run's stored configuration, which must set every key: defaults are not filled in.
 
@@ -204,20 +255,28 @@ class RunDir:
         Raises:
             HpcFlError: If the folder cannot be written, or the run began with other data.
         """
-        from hpc_fl.checkpoint.files import replace_durably  # imports torch, which the launcher avoids
-
         metadata = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first.get(DATA), facts[DATA])
             metadata = first | {"resumed": [*first.get("resumed", []), metadata]}
+            for start in (metadata, *metadata["resumed"]):  # Format 14 and earlier have a script's arguments.
+                if isinstance(start, dict) and isinstance(start.get("command"), list):
+                    start["command"] = public_command(start["command"])
         try:
             self.path.mkdir(parents=True, exist_ok=True)
+            if not self.versions.exists():  # The new run has written no model yet.
+                replace_durably(self.path / MODEL_RECORD, b"{}\n")
             # Write config.yaml last, so that its presence implies versions.json even after a kill.
             replace_durably(self.versions, json.dumps(metadata, indent=2).encode())
             replace_durably(self.config, _config_text(config, facts).encode())
         except OSError as error:
             raise _unwritable(self.path, error) from error
+
+
+def has_private_folder(config: Config) -> bool:
+    """Return whether the run's files hold what it does not disclose, such as a site's own state."""
+    return config.data.local or config.training.dp is not None or config.exchange.noise is not None
 
 
 def _config_text(config: Config, facts: Mapping[str, Any]) -> str:
@@ -279,7 +338,7 @@ def new_folder(config: Config) -> RunDir:
 
 
 def newest_run(runs: Path, name: str | None = None) -> RunDir:
-    """Return the most recently modified run under ``runs``, optionally only among those called ``name``.
+    """Return the most recently trained run under ``runs``, optionally only among those called ``name``.
 
     Raises:
         ConfigError: If there is no such run.
@@ -292,7 +351,7 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
     if not candidates:
         subject = "run" if name is None else f"run named {name!r}"
         raise ConfigError(f"--resume: no {subject} in {runs}; give its folder with --run-dir")
-    return RunDir(max(candidates, key=lambda path: (path.stat().st_mtime, path.name)))
+    return RunDir(max(candidates, key=lambda path: (RunDir(path).last_trained(), path.name)))
 
 
 def as_begun(folder: RunDir, config: Config) -> Config:
@@ -361,15 +420,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
     requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
     keep_earlier_defaults(requested["exchange"], stored["exchange"])
-    # A run with 4 bits may turn error feedback off, after which its decay has no effect.
-    feedback = config.exchange.error_feedback
-    drops_residuals = kept.exchange.sums_four_bits and kept.exchange.keeps and feedback.enabled is False
-    # It stays off if the run's first command, which lacks the key, is repeated.
-    stays_off = kept.exchange.sums_four_bits and not kept.exchange.keeps and feedback.enabled is None
-    if drops_residuals or stays_off:
-        turned_off = {"enabled": False, "decay": feedback.decay}
-        stored["exchange"]["error_feedback"] |= turned_off
-        requested["exchange"]["error_feedback"] |= turned_off
+    feedback_warning = _turn_feedback_off(kept, config, stored["exchange"], requested["exchange"])
 
     # The names of a site's files may change, and parties that the data define keep their stored number.
     if config.data.local:
@@ -382,13 +433,27 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
 
     _require_same_result(folder, stored, requested)
     resumed = make_config(requested)
-    if drops_residuals:
-        logger.warning(
-            "exchange.error_feedback: the run in %s continues without it, so its residuals are dropped "
-            "(only methods such as SCAFFOLD keep those that their server's state needs)",
-            folder.path,
-        )
+    if feedback_warning:
+        logger.warning("exchange.error_feedback: the run in %s %s", folder.path, feedback_warning)
     return resumed
+
+
+def _turn_feedback_off(kept: Config, config: Config, *exchanges: dict[str, Any]) -> str:
+    """Turn error feedback off in ``exchanges``, if a 4-bit run drops it or has done. Return a warning."""
+    feedback = config.exchange.error_feedback
+    drops_residuals = kept.exchange.keeps and feedback.enabled is False
+    # It stays off if the run's first command is repeated, which lacks the key or sets only the decay.
+    stays_off = not kept.exchange.keeps and (feedback.enabled is None or feedback.decay != 1.0)
+    if not kept.exchange.sums_four_bits or not (drops_residuals or stays_off):
+        return ""
+    for exchange in exchanges:
+        exchange["error_feedback"] |= {"enabled": False, "decay": feedback.decay}
+    if drops_residuals:
+        return (
+            "continues without it, so its residuals are dropped (only methods such as SCAFFOLD keep those "
+            "that their server's state needs)"
+        )
+    return "continues without it, so the decay has no effect" if feedback.enabled else ""
 
 
 def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict[str, Any]) -> None:
@@ -473,13 +538,11 @@ def choose_folder(
         from hpc_fl.checkpoint.lock import locked
 
         try:
-            held.enter_context(locked(folder.path, job))
+            held.enter_context(locked(folder.path, job, is_new=run_dir is None and not resume))
         except OSError as error:
             raise _unwritable(folder.path, error) from error
-    if folder.holds_run() and not resume:
-        raise ConfigError(
-            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another folder"
-        )
+    if not (resume and folder.holds_run()):
+        folder.require_unused(config)
     return folder
 
 

@@ -8,8 +8,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.compression.backends.library import find_library
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError
 
 

@@ -13,11 +13,10 @@ from typing import Any, Final
 
 import torch
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.core.output_paths import is_stream, replaceable
+from hpc_fl.core.outputs import is_stream, replace_durably
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
 _GRACE: Final = 20.0
@@ -50,8 +49,7 @@ class Report:
         """Replace the file. A stream gets only the final report. Raises ConfigError on failure."""
         try:
             if self._path is not None and (is_final or not is_stream(self._path)):
-                with replaceable(self._path) as file:
-                    replace_durably(file, json.dumps(self.content, indent=1).encode() + b"\n")
+                replace_durably(self._path, json.dumps(self.content, indent=1).encode() + b"\n")
         except OSError as error:
             raise ConfigError(
                 f"--json: cannot write {self._path} ({error.strerror}); choose another"

@@ -1,5 +1,6 @@
 """The order of the checks: connect, list the ranks, check the kernels, transports and GPUs' copies."""
 
+import json
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
@@ -18,19 +19,20 @@ from hpc_fl.comm.launchers import SRUN, device_rank, sized_launch
 from hpc_fl.comm.missing_gpus import usable_gpus
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.own_files import require_output, require_own
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.peer_copies import require_peer_copies
 
 
-def check_cluster(path: Path, limit: float) -> int:
+def check_cluster(path: Path | None, limit: float) -> int:
     """Check the ranks of the launcher, and return the exit code. Every rank must call this.
 
     Args:
-        path: The JSON file that rank 0 writes.
+        path: The JSON file that rank 0 writes, or None for doctor.json.
         limit: The seconds after which a check counts as hung, and the job is ended.
     """
     launch = sized_launch()
-    report = Report(path if launch is None or launch.rank == 0 else None, limit)
+    report = Report(_free_file(path) if launch is None or launch.rank == 0 else None, limit)
     with report.check("connect"):
         control, usable = _connect(report, launch)
         runtime.set_threads(control, None)
@@ -59,6 +61,15 @@ def check_cluster(path: Path, limit: float) -> int:
     control.barrier()  # A launcher kills rank 0 as soon as another rank exits with an error.
     control.close()
     return code
+
+
+def _free_file(path: Path | None) -> Path:
+    """Return the report's file, or raise ConfigError if it must not be replaced."""
+    if path is None:
+        path = Path("doctor.json")
+        require_own(path, lambda content: {"ok", "checks"} <= json.loads(content).keys(), "or give --json")
+    require_output("--json", path)
+    return path
 
 
 def _connect(report: Report, launch: runtime.Launch | None) -> tuple[Transport, list[str]]:

@@ -17,6 +17,7 @@ from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.section import Section
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.limits import Count
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError, HpcFlError
 
 Source = Literal["measured", "given", "assumed"]
@@ -135,10 +136,14 @@ class Machine(Section):
         if self.step is not None:
             yield "local step", self.step, 1e3, "ms"
 
+    def dump(self) -> bytes:
+        """Return the content of the machine file, which is YAML."""
+        return yaml.safe_dump(self.model_dump(mode="json", exclude_none=True), sort_keys=False).encode()
+
     def save(self, path: Path) -> None:
         """Write the machine file as YAML, or raise :class:`HpcFlError`."""
         try:
-            path.write_text(yaml.safe_dump(self.model_dump(mode="json", exclude_none=True), sort_keys=False))
+            replace_durably(path, self.dump())
         except OSError as error:
             raise HpcFlError(f"{path}: cannot be written ({error.strerror})") from error
 

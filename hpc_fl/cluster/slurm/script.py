@@ -15,6 +15,7 @@ from hpc_fl.errors import ConfigError
 BODY: Final = Path(__file__).with_name("job.sh")
 SETTINGS: Final = "submitted.yaml"
 """The snapshot of the configuration in the run's folder. The original may change while the job is queued."""
+WRITTEN_BY: Final = "# Written by hpc-fl submit."
 JOB_ID_FILE: Final = "job.id"
 """The file of Slurm job ids. A line is appended whenever a job is submitted, starts or ends."""
 OUTPUT: Final = "slurm-"
@@ -59,7 +60,7 @@ def render(
 
     lines = [
         "#!/bin/bash",
-        "# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to resume the run.",
+        f"{WRITTEN_BY} `sbatch` this file again, from the same folder, to resume the run.",
         *(_directive(key, value) for key, value in options.items() if value not in (None, False)),
         "",
         # The site's prolog and launcher may read this, and Slurm 23.02.3 and 23.02.4 do not set it.

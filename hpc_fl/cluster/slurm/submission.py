@@ -37,11 +37,13 @@ class Submission:
         folder: The folder with the job script.
         job: The selected Slurm job id. Empty before the first job is submitted.
         task: The selected array task of a sweep, or None for all tasks.
+        created: The folders that were created for it, which go again if Slurm rejects the job.
     """
 
     folder: Path
     job: str = ""
     task: str | None = None
+    created: tuple[Path, ...] = ()
 
     @property
     def script(self) -> Path:

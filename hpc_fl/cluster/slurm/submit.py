@@ -2,20 +2,27 @@
 
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
+
+import yaml
 
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.allocation import AllocationRequest
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
-from hpc_fl.cluster.slurm.script import SETTINGS, render
+from hpc_fl.cluster.slurm.script import SETTINGS, WRITTEN_BY, render
 from hpc_fl.cluster.slurm.submission import Submission
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
 from hpc_fl.config.load import dump_settings
+from hpc_fl.core.outputs import FileSet
+from hpc_fl.core.own_files import require_own
 from hpc_fl.engine.rundir import RunDir, config_for_resume, new_folder
 from hpc_fl.errors import ConfigError, HpcFlError
+
+_OTHER_FOLDER: Final = "or choose another --run-dir"
 
 
 def prepare(
@@ -55,10 +62,18 @@ def prepare(
     array: str | None = None
     if "" not in runs:  # A sweep is a job array, such as 0-9%4 for ten runs, four at a time.
         array = f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
-    folder = run_dir or new_folder(first_config).path
-    submission = Submission(folder.absolute())
+    created = []
+    if (folder := run_dir) is None:
+        created = _absent_folders(first_config.runs)
+        folder = new_folder(first_config).path
+        created.append(folder)
+    submission = Submission(folder.absolute(), created=tuple(path.absolute() for path in created))
     try:
         _check_free(submission)
+        require_own(submission.script, _is_job_script, _OTHER_FOLDER)
+        require_own(
+            submission.id_file, lambda content: all(map(bytes.isdigit, content.split())), _OTHER_FOLDER
+        )
         for name, config in runs.items():
             _check_parties(request, config, spares)
             check_run(RunDir(folder / name), config, resume)
@@ -73,10 +88,10 @@ def prepare(
         )
         _check_script(script)
     except HpcFlError:
-        _remove_empty(folder)
+        _remove_empty(created)
         raise
     if dry_run:
-        _remove_empty(folder)
+        _remove_empty(created)
     return submission, script
 
 
@@ -94,11 +109,25 @@ def prepare_doctor(
     return submission, script
 
 
-def _remove_empty(folder: Path) -> None:
-    """Remove a folder if it is empty, and then its parent if that is empty too."""
-    with suppress(OSError):  # not empty
-        folder.rmdir()
-        folder.parent.rmdir()
+def _is_job_script(content: bytes) -> bool:
+    return WRITTEN_BY.encode() in content
+
+
+def _is_settings(content: bytes) -> bool:
+    """Return whether these are settings as a job gets them, which have keys that no user writes out."""
+    return {"name", "runs", "trace", "telemetry", "checkpoint"} <= set(yaml.safe_load(content))
+
+
+def _absent_folders(folder: Path) -> list[Path]:
+    """Return the folder and those above it, as far as they do not exist."""
+    return [path for path in (folder, *folder.parents) if not path.exists()]
+
+
+def _remove_empty(created: Iterable[Path]) -> None:
+    """Remove those of the folders that this command has created which are empty, the innermost first."""
+    for folder in sorted(created, reverse=True):
+        with suppress(OSError):  # not empty
+            folder.rmdir()
 
 
 def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
@@ -111,10 +140,9 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
     files = {submission.folder / name / SETTINGS: dump_settings(config) for name, config in runs.items()}
     files[submission.script] = script
     previous_contents = {file: file.read_bytes() for file in files if file.exists()}
+    created = {*submission.created, *(folder for file in files for folder in _absent_folders(file.parent))}
     try:
-        for file, text in files.items():
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(text)
+        _write_job_files(submission.folder, {file: text.encode() for file, text in files.items()})
     except OSError as error:
         raise HpcFlError(
             f"{submission.folder}: cannot be written ({error.strerror}); choose another with --run-dir"
@@ -122,12 +150,10 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
 
     done = slurm.run_slurm_command("sbatch", "--parsable", str(submission.script))
     if done.returncode:
-        for file in files:
-            if file in previous_contents:
-                file.write_bytes(previous_contents[file])
-            else:
-                file.unlink()
-                _remove_empty(file.parent)
+        _write_job_files(
+            submission.folder, previous_contents, removed=files.keys() - previous_contents.keys()
+        )
+        _remove_empty(created)
         reason = slurm.command_message(done)
         if "requeu" in f"{done.stderr}{done.stdout}".lower():  # "requeue" or "requeuing"
             reason += ". Add --sbatch no-requeue, and continue a stopped run with --run-dir RUN --resume."
@@ -137,6 +163,15 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
     with submission.id_file.open("a") as numbers:
         numbers.write(f"{number}\n")
     return number
+
+
+def _write_job_files(folder: Path, contents: Mapping[Path, bytes], removed: Iterable[Path] = ()) -> None:
+    """Replace a job's script and settings all at once. Raises OSError."""
+    with FileSet(folder, "job").replacing([str(file.relative_to(folder)) for file in removed]) as draft:
+        for file, content in contents.items():
+            written = draft / file.relative_to(folder)
+            written.parent.mkdir(exist_ok=True)
+            written.write_bytes(content)
 
 
 def _check_free(submission: Submission) -> None:
@@ -188,13 +223,11 @@ def _check_parties(request: AllocationRequest, config: Config, spares: int) -> N
 
 
 def check_run(folder: RunDir, config: Config, resume: bool) -> None:
-    """Raise ConfigError if the folder holds a run that may not or cannot be resumed with `config`."""
-    if not folder.holds_run():
+    """Raise ConfigError unless a new run may use the folder, or its run may be resumed with `config`."""
+    require_own(folder.path / SETTINGS, _is_settings, _OTHER_FOLDER)
+    if not (resume and folder.holds_run()):
+        folder.require_unused(config)
         return
-    if not resume:
-        raise ConfigError(
-            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another"
-        )
     config_for_resume(folder, config)
     from hpc_fl.checkpoint.lock import locked  # imports torch
 

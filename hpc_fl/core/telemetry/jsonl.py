@@ -13,7 +13,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
-from hpc_fl.core.filesystem import IfSupported, sync_file
+from hpc_fl.core.filesystem import IfSupported
+from hpc_fl.core.outputs import replacing
 from hpc_fl.core.telemetry.events import Event, RoundFinished, RoundPassed
 from hpc_fl.errors import HpcFlError
 
@@ -86,6 +87,13 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
     return list(JsonlFile(path))
 
 
+def last_record(path: Path) -> Any:
+    """Return the last complete line of a file as JSON. Raises OSError, or ValueError if there is none."""
+    with path.open("rb") as file, _mapped_or_read(file) as text:
+        end = max(0, text.rfind(b"\n"))
+        return json.loads(text[text.rfind(b"\n", 0, end) + 1 : end])
+
+
 def _to_json_type(value: object) -> object:
     """Convert a mapping or a path to a JSON type, for the encoder."""
     if isinstance(value, Mapping):
@@ -136,14 +144,8 @@ def _file_error(path: Path, error: OSError) -> HpcFlError:
 
 def replace_lines(path: Path, content: Iterable[bytes]) -> None:
     """Put a new file in place of the old, which a crash leaves whole and a suspended writer keeps."""
-    temporary = path.with_name(path.name + ".tmp")
-    try:
-        with temporary.open("wb") as file:
-            file.writelines(content)
-            sync_file(file)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with replacing(path) as draft, draft.open("wb") as file:
+        file.writelines(content)
 
 
 def chunks_of(path: Path, length: int) -> Iterator[bytes]:

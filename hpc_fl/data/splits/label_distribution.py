@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.core.output_paths import seekable
+from hpc_fl.core.outputs import replacing
 from hpc_fl.data.partition import Partition
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.errors import DataError
@@ -60,8 +60,8 @@ def draw(matrix: Int64Array, path: str | Path) -> None:
     bars.tick_params(labelleft=False, left=False)
     bars.spines[["top", "right"]].set_visible(False)
     figure.colorbar(image, ax=bars, label="samples per party and label")
-    with seekable(Path(path)) as file:
-        figure.savefig(file, dpi=150)
+    with replacing(Path(path)) as draft:
+        figure.savefig(draft, dpi=150, format=Path(path).suffix[1:] or "png")
 
 
 def table(matrix: Int64Array, *, max_parties: int = 20, width: int = 80) -> Table:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
@@ -12,16 +11,7 @@ from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
-from hpc_fl.checkpoint.model_file import write_model
-from hpc_fl.checkpoint.pretrained import (
-    ADAPTER,
-    ADAPTER_CONFIG,
-    CONFIG,
-    PretrainedFolder,
-    is_users,
-    record_as_ours,
-    remove_configuration,
-)
+from hpc_fl.checkpoint.pretrained import PretrainedFolder
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
 from hpc_fl.checkpoint.split.split_state import SplitState
@@ -35,8 +25,9 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.slots import named_tensors, replace_tensors
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.final_model import write_final_model
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
-from hpc_fl.engine.assemble.pretrained import describe_pretrained, has_adapters, is_pretrained
+from hpc_fl.engine.assemble.pretrained import LOAD_BY_HAND, describe_pretrained, is_pretrained
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.errors import HpcFlError, listed
 from hpc_fl.models.deferred import gather_on_host
@@ -114,17 +105,20 @@ class Checkpointer:
 
     def _pretrained_tensors(self, state: Mapping[str, Tensor], stored: set[str]) -> dict[str, Tensor]:
         """Return what ``export --format pretrained`` needs beside the ``stored`` keys of ``state``."""
-        module = self._context.model.module
         if not self._is_pretrained:
             return {}
         if self._frozen.file is not None:
             stored = stored | {*self._frozen.stored, *self._frozen.tied}
+        return self._describe(state, stored).encode()
+
+    def _describe(self, state: Mapping[str, Tensor], stored: set[str]) -> PretrainedFolder:
         try:
-            folder = describe_pretrained(module, self._context.identity, state, stored)
+            folder = describe_pretrained(self._context.model.module, self._context.identity, state, stored)
             require_writable(folder.tensors)
-        except Exception as error:  # The checkpoint is of use all the same, and the export gives the reason.
-            folder = PretrainedFolder(obstacle=f"{error!r}. Export a state dict with --format safetensors.")
-        return folder.encode()
+        except Exception as error:  # The model is of use all the same.
+            reason = str(error) if isinstance(error, HpcFlError) else repr(error)
+            return PretrainedFolder(obstacle=f"{reason}. {LOAD_BY_HAND}")
+        return folder
 
     def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
         """Return a checkpoint's content and the frozen weights, with other ranks' tensors copied here."""
@@ -225,10 +219,10 @@ class Checkpointer:
         name = self._frozen.file
         return None if file is None or name is None else file.parent.parent / name
 
-    def write_model(self, path: Path) -> str:
-        """Write the finished module's ``state_dict``, and beside it the files for ``from_pretrained``.
+    def write_model(self, run_dir: Path) -> str:
+        """Write the finished module into the run folder, with the files for ``from_pretrained``.
 
-        A single rank may call this. The result is a notice if a pretrained model gets no such files, or "".
+        A single rank may call this. The result is a notice for the user, or "".
         """
         if self._model_file is not None:
             state = open_frozen(self._model_file.parent, self._frozen.meta()) | open_tensors(self._model_file)
@@ -236,42 +230,13 @@ class Checkpointer:
             state = tensors_of(self.module)
             if not self._context.config.checkpoint.frozen:
                 state = self._frozen.without(state)
-        write_model(state, path)
-        if not self._is_pretrained:
-            return ""
-        entry = ADAPTER if has_adapters(self.module) else CONFIG
-        try:
-            if is_users(path.parent, entry):
-                return (
-                    f"your code has written {path.parent / entry}, so from_pretrained loads that one. "
-                    "hpc-fl export --format pretrained writes the run's own."
-                )
-            obstacle = self._write_pretrained(state, path.parent)
-            record_as_ours(path.parent, entry)
-        except Exception as error:  # The trained model is on disk already.
-            reason = str(error) if isinstance(error, HpcFlError) else repr(error)
-            return (
-                f"warning: the files for from_pretrained were not written: {reason}. Call "
-                "result.model.save_pretrained, or load model.safetensors with load_state_dict."
-            )
-        return f"from_pretrained cannot load the run folder: {obstacle}" if obstacle else ""
-
-    def _write_pretrained(self, state: Mapping[str, Tensor], path: Path) -> str:
-        """Complete the folder whose model file holds ``state``. Return why not, if it would load wrongly."""
-        # The configuration from an earlier end of this run must not outlast a failure.
-        if not has_adapters(self.module):
-            remove_configuration(path)
-        elif (path / ADAPTER).is_dir():
-            (path / ADAPTER / ADAPTER_CONFIG).unlink(missing_ok=True)
-        whole = tensors_of(self.module) | dict(state)
-        folder = describe_pretrained(self.module, self._context.identity, whole, set(state))
-        if any(key != source for key, source in folder.weights.get(MODEL, {}).items()):
-            return (
-                "torch.compile has renamed the model's keys. For a folder with the original keys, run: "
-                f"hpc-fl export {shlex.quote(str(path))} --format pretrained"
-            )
-        folder.write(state, path, has_model=True)
-        return folder.obstacle
+        folder = PretrainedFolder()
+        if self._is_pretrained:
+            folder = self._describe(tensors_of(self.module) | state, set(state))
+        notice = write_final_model(run_dir, state, folder)
+        if folder.obstacle and not notice:
+            return f"warning: from_pretrained cannot load the run folder: {folder.obstacle}"
+        return notice
 
     def release(self) -> None:
         """Detach :attr:`module` from the run. A module that was split is then on the CPU."""

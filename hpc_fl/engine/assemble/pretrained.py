@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy, deepcopy
-from functools import lru_cache, reduce
+from dataclasses import replace
+from functools import lru_cache, partial, reduce
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -29,13 +30,17 @@ from hpc_fl.checkpoint.pretrained import (
     GENERATION_CONFIG,
     PretrainedFolder,
 )
+from hpc_fl.checkpoint.rearranged import Layout, layouts_of
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.checkpoint.store import MODEL
 from hpc_fl.errors import CheckpointError, few
 from hpc_fl.models.compiled import uncompiled_name
 from hpc_fl.training.evaluation.measure import evaluation_mode
 
-_LOAD_BY_HAND: Final = "Build the model as your script does, and call load_state_dict(..., strict=False)."
+LOAD_BY_HAND: Final = (
+    "Build the model as your script does, and load the file of hpc-fl export with "
+    "load_state_dict(..., strict=False)."
+)
 _PEFT_PREFIX: Final = "base_model.model."
 """What a ``PeftModel`` adds to the keys of its base model."""
 
@@ -72,8 +77,11 @@ def describe_pretrained(
     """
     if has_adapters(module):
         with evaluation_mode(module), torch.no_grad():
-            return _describe_adapters(module, identity, state, stored)
-    return _describe_model(module, state, stored)
+            folder = _describe_adapters(module, identity, state, stored)
+    else:
+        folder = _describe_model(module, state, stored)
+    origin = getattr(_uncompiled(module), "name_or_path", None)
+    return replace(folder, base=str(Path(origin).resolve()) if origin and Path(origin).is_dir() else "")
 
 
 def _uncompiled(module: nn.Module) -> Any:
@@ -85,12 +93,14 @@ def _is_peft(model: nn.Module) -> bool:
 
 
 def _describe_model(module: nn.Module, state: Mapping[str, Tensor], stored: set[str]) -> PretrainedFolder:
-    """Describe the folder of a model of transformers, which also loads its keys as they are in memory."""
+    """Describe the folder of a model of transformers."""
     model = _uncompiled(module)
+    if (quantizer := getattr(model, "hf_quantizer", None)) is not None and not quantizer.is_serializable():
+        return PretrainedFolder(obstacle=f"transformers cannot save this quantised model. {LOAD_BY_HAND}")
     keys = [key for key, value in module.state_dict().items() if isinstance(value, Tensor)]
     if missing := [key for key in keys if key not in stored]:
         return PretrainedFolder(
-            obstacle=f"the run's files leave out frozen weights ({few(missing, 3)}). {_LOAD_BY_HAND}"
+            obstacle=f"the run's files leave out frozen weights ({few(missing, 3)}). {LOAD_BY_HAND}"
         )
 
     config = _configuration(model)
@@ -98,7 +108,7 @@ def _describe_model(module: nn.Module, state: Mapping[str, Tensor], stored: set[
     if differing := _differences(model, config, {key: state[source] for key, source in sources.items()}):
         return PretrainedFolder(
             obstacle=f"the model has other layers than its configuration builds ({few(differing, 3)}). "
-            + _LOAD_BY_HAND
+            + LOAD_BY_HAND
         )
 
     texts = {}
@@ -110,8 +120,41 @@ def _describe_model(module: nn.Module, state: Mapping[str, Tensor], stored: set[
         generation = copy(model.generation_config)
         generation.compile_config = None  # transformers does not store it either.
         texts[GENERATION_CONFIG] = generation.to_json_string()
+        try:
+            type(generation).from_dict(json.loads(texts[GENERATION_CONFIG]))
+        except ValueError as error:
+            return PretrainedFolder(
+                obstacle=f"transformers refuses the model's generation_config ({error}). Pass that setting "
+                f"to generate() instead. {LOAD_BY_HAND}"
+            )
     texts[CONFIG] = config.to_json_string()
-    return PretrainedFolder(texts, {MODEL: sources})
+    return PretrainedFolder(texts, {MODEL: _published_layouts(module, state, sources)})
+
+
+def _published_layouts(
+    module: nn.Module, state: Mapping[str, Tensor], sources: dict[str, str]
+) -> dict[str, Layout]:
+    """Return the tensors that ``save_pretrained`` writes, which every release of transformers loads.
+
+    In memory, a release may rename them, or fuse them as it does a mixture's experts. ``sources`` has the key
+    in ``state`` of each of the model's keys.
+    """
+    model = _uncompiled(module)
+    revert = partial(import_module("transformers.core_model_loading").revert_weight_conversion, model)
+
+    def convert(keys: Iterable[str], tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        return dict(revert({key: tensors[sources[key]] for key in keys}))
+
+    layouts = layouts_of(partial(convert, sources), state)
+    if layouts == sources:  # With its tied copies, this file also suits load_state_dict.
+        return layouts
+
+    names = first_names(model)
+    omitted = set(model._keys_to_ignore_on_save or ())
+    for copied, original in getattr(model, "all_tied_weights_keys", {}).items():
+        if names.get(copied, copied) == names.get(original):
+            omitted.add(copied)
+    return layouts_of(partial(convert, [key for key in sources if key not in omitted]), state)
 
 
 def _configuration(model: Any) -> Any:
@@ -154,9 +197,10 @@ def _differences(model: Any, config: Any, state: Mapping[str, Tensor]) -> list[s
 @lru_cache(maxsize=1)
 def _built_shapes(model_class: Any, config_class: Any, text: str) -> dict[str, tuple[int, ...]] | None:
     """Return the shapes of a new model's ``state_dict``, or None if its class needs more than ``text``."""
+    config = config_class.from_dict(json.loads(text))  # If this fails, so would from_pretrained.
     try:
         with torch.device("meta"):
-            state = model_class(config_class.from_dict(json.loads(text))).state_dict()
+            state = model_class(config).state_dict()
     except Exception:  # A probe that fails proves nothing.
         return None
     return {key: tuple(value.shape) for key, value in state.items() if isinstance(value, Tensor)}
@@ -184,7 +228,8 @@ def _describe_adapters(
                 source = f"{COMPUTED}{adapter}/{key}"
                 folder.tensors[source] = tensor.detach()
             sources[prefix + uncompiled_name(key)] = source
-        folder.weights[f"{path}/{ADAPTER_MODEL}"] = sources = base_sources | sources
+        sources = base_sources | sources
+        folder.weights[f"{path}/{ADAPTER_MODEL}"] = dict(sources)
         for source in sources.values():
             if source not in stored and source not in folder.tensors:
                 folder.tensors[source] = state[source]

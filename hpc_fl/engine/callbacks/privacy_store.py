@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from hpc_fl.checkpoint.agreement import on_every
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.errors import HpcFlError
 from hpc_fl.privacy.account import Account, decode_calls, encode_calls

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.filesystem import user_folder
-from hpc_fl.core.output_paths import seekable
+from hpc_fl.core.outputs import replacing
 from hpc_fl.errors import ConfigError, HpcFlError
 
 # Older versions of matplotlib fail to import without a home. Given a folder that they cannot create, all
@@ -61,6 +61,8 @@ _STYLE: Final[dict[Any, Any]] = {
 
 WIDTH: Final = 11.3
 """The width of a full-page figure, in inches."""
+GENERATOR: Final = "hpc-fl report"
+"""What a report's page and plot say of their origin, so that no other file of their names is replaced."""
 _DPI: Final = 192
 """Twice the resolution of a common screen."""
 _MOST_BARS: Final = 120
@@ -160,8 +162,8 @@ def svg(figure: Figure, name: str) -> str:
 def save_figure(figure: Figure, path: Path) -> None:
     """Save the figure in the format of the path's suffix. Raise :class:`ConfigError` if that fails."""
     try:
-        with seekable(Path(path)) as file:  # The writer of PNG seeks, which a pipe cannot.
-            figure.savefig(file, dpi=_DPI)
+        with replacing(Path(path)) as draft:
+            figure.savefig(draft, dpi=_DPI, format=Path(path).suffix[1:] or "png")
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} cannot be written: {error}") from error
 
@@ -170,6 +172,7 @@ def write_png(figure: Figure, path: Path) -> None:
     """Save the figure as PNG with light compression, which is faster than :func:`save_figure`."""
     figure.dpi = _DPI
     # The usual level takes three times as long, for a fifth of the bytes.
-    FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]
-        path, pil_kwargs={"compress_level": 1}
-    )
+    with replacing(path, concurrent=True) as draft:
+        FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]
+            draft, pil_kwargs={"compress_level": 1}, metadata={"Software": GENERATOR}
+        )

@@ -15,6 +15,7 @@ from statistics import fmean
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from hpc_fl.core.outputs import replacing
 from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.core.telemetry.units import byte_unit, format_bytes, format_seconds, time_unit
 from hpc_fl.engine.report.groups import (
@@ -279,7 +280,7 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
             rows.append(row)
 
     try:
-        with path.open("w", newline="", encoding="utf-8") as file:
+        with replacing(path) as draft, draft.open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, ["run", "group", *keys, *MEASURES, *costs, *_metric_names(groups)])
             writer.writeheader()
             writer.writerows(rows)

@@ -3,16 +3,20 @@
 import json
 import shlex
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Final, Protocol, TypeAlias
 
 from jinja2 import Environment, PackageLoader
 
+from hpc_fl.core.outputs import replace_durably
+from hpc_fl.core.own_files import require_own
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+from hpc_fl.core.versions import public_command
 from hpc_fl.engine.addons.loader import load_sites
 from hpc_fl.engine.report import SITE_FILE, drawing, figures, membership, roofline, staleness
-from hpc_fl.engine.report.canvas import Figure, plotting, svg, write_png
+from hpc_fl.engine.report.canvas import GENERATOR, Figure, plotting, svg, write_png
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.rundir import DATA, RunDir
 from hpc_fl.errors import HpcFlError, listed
@@ -78,16 +82,24 @@ def write(run_dir: Path) -> Path:
     of_site = (run_dir / SITE_FILE).is_file() and not folder.metrics.exists()
     run = _site_page().read_site(run_dir) if of_site else read_run(run_dir)
     target = folder.output(REPORT_FILE)
+    curves = folder.output(CURVES_FILE)
+    for file in (target,) if of_site else (target, curves):
+        require_own(file, partial(_is_of_a_report, run), "and run hpc-fl report")
     with _DRAWING, plotting():
         page = _render_site(run) if of_site else render(run)
         figure = None if of_site else figures.curves(run)
         try:
             if figure is not None:
-                write_png(figure, folder.output(CURVES_FILE))
-            target.write_text(page, encoding="utf-8")
+                write_png(figure, curves)
+            replace_durably(target, page.encode(), concurrent=True)
         except OSError as error:
             raise HpcFlError(f"{target}: {error.strerror or error}; the report is written there") from error
     return target
+
+
+def _is_of_a_report(run: RunRecords, content: bytes) -> bool:
+    # Before format 15, the files did not say their origin. An empty file is what a full disk has left.
+    return GENERATOR.encode() in content or not content or run.facts.get("format", 0) < 15
 
 
 def render(run: RunRecords) -> str:
@@ -121,7 +133,7 @@ def _fill(template: str, **values: object) -> str:
     pages.filters |= {
         "number": "{:,}".format, "bytes": format_bytes, "seconds": format_seconds, "listed": listed
     }  # fmt: skip
-    return pages.get_template(template).render(values)
+    return pages.get_template(template).render(values, generator=GENERATOR)
 
 
 def _version_rows(text: str | None) -> list[tuple[str, str]] | None:
@@ -141,6 +153,8 @@ def _metadata_rows(key: str, value: object) -> list[tuple[str, str]]:
         return [row for inner, fact in value.items() for row in _metadata_rows(inner, fact)]
     if key == "resumed" and isinstance(value, list):
         return [(key, f"{resume.get('started')}, on {resume.get('ranks')} ranks") for resume in value]
+    if key == "command" and isinstance(value, list):  # Format 14 and earlier have a script's arguments.
+        value = public_command(value)
     if isinstance(value, list):
         return [(key, shlex.join(map(str, value)))]
     return [(key, "none" if value is None else str(value))]

@@ -47,6 +47,7 @@ def behind_gate(
         folder = None if run_dir is None else RunDir(Path(run_dir))
         if folder is None or (folder.holds_run() and not resume):
             folder = new_folder(config)
+        folder.protect(config)
         return _audit(folder, gated)
 
     gate = gate_of(gated)
@@ -61,6 +62,7 @@ def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) 
     ``first`` is the run folder of rank 0.
     """
     if (gate := gate_of(transport)) is not None:
+        RunDir(folder).protect(config)
         gate.secure = config.exchange.secure is not None
         gate.write_ahead = True
         gate.open_log = cache(partial(_audit, RunDir(folder), transport)) if _keeps_log(config) else None

@@ -9,6 +9,7 @@ import torch
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.telemetry.events import Sink
 from hpc_fl.core.telemetry.jsonl import JsonlSink
 from hpc_fl.core.telemetry.log import LoggingSink
@@ -43,18 +44,18 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
     folder.create(context.config, facts)
 
     if context.parties.recipe is not None and not folder.recipe.exists():
-        folder.recipe.write_text(context.parties.recipe.dumps())
+        replace_durably(folder.recipe, context.parties.recipe.dumps().encode())
     if context.schedule is not None and context.world.rank == 0:
         hosts = {party: rank for rank, ids in enumerate(context.parties.placement) for party in ids}
         ranks = [hosts[party] for party in range(context.config.parties)]
-        folder.topology.write_text(json.dumps({**context.schedule.describe(), "ranks": ranks}))
+        replace_durably(folder.topology, json.dumps({**context.schedule.describe(), "ranks": ranks}).encode())
 
 
 def write_own_recipe(folder: RunDir, parties: Parties) -> None:
     """Write the preprocessing of this site's own columns, if it has any in a vertical run."""
     if (linked := parties.linked) is not None and linked.own_recipe is not None:
         (party,) = parties.store.party_ids
-        folder.recipe_of(linked.names[party]).write_text(linked.own_recipe.dumps())
+        replace_durably(folder.recipe_of(linked.names[party]), linked.own_recipe.dumps().encode())
 
 
 def make_sinks(

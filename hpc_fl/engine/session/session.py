@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -25,8 +26,10 @@ from hpc_fl.config import Config
 from hpc_fl.config.data import unset_division
 from hpc_fl.config.surprises import setting_warnings
 from hpc_fl.core.flat import tensors_of
+from hpc_fl.core.own_files import ForeignFileError
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
 from hpc_fl.core.telemetry.jsonl import JsonlFile
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
@@ -70,6 +73,7 @@ from hpc_fl.engine.session.files import (
     write_own_recipe,
     write_trace,
 )
+from hpc_fl.engine.session.folder_checks import require_no_loss
 from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
@@ -133,6 +137,7 @@ class Session:
         self._recorder = Recorder()
         # Whether this is the worker's first session, and not one after a change of an elastic group.
         self._is_first = elastic is None or elastic.resolved is None
+        self._is_start = placement is None  # Otherwise load balancing continues the run.
         self._running = False
         self._closed = False
         self._notes: list[str] = []
@@ -217,9 +222,14 @@ class Session:
                 return Result(self.federation.module, outcome, self._folder.path)
             self._write_ending(outcome)
 
-        if with_report:
-            write_report(self._folder.path)
-        own_report = None if self._own_report is None else self._own_report.write()
+        own_report = None
+        try:
+            if with_report:
+                write_report(self._folder.path)
+            if self._own_report is not None:
+                own_report = self._own_report.write()
+        except ForeignFileError as error:  # The run has ended, and its model must reach the caller.
+            print_and_log(__name__, logging.WARNING, f"warning: no report: {error}")
         if outcome.failure is not None:
             raise HpcFlError(outcome.failure)
         model = without_fast_layout(self.federation.module)
@@ -235,7 +245,7 @@ class Session:
         # The first site of an elastic run may have lost rank 0, and still expects the model.
         is_site = self.keeps_files and config.data.local and config.elastic.enabled
         if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
-            notice = self.federation.checkpointer.write_model(self._folder.model)
+            notice = self.federation.checkpointer.write_model(self._folder.path)
             if notice:
                 self._recorder.emit(Notice(notice))
         if self._trace is not None:
@@ -275,6 +285,10 @@ class Session:
         storage = open_storage(
             context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
+        if self._is_start and not recovery.repeated:
+            require_no_loss(storage, context, resume=resume)
+        if storage.keeps_files:
+            storage.folder.protect(context.config)
         self._folder = storage.folder
         self.keeps_files = storage.keeps_files
         if storage.snapshot is not None:

@@ -18,6 +18,7 @@ from hpc_fl import data
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
+from hpc_fl.core.outputs import replacing
 from hpc_fl.data.source import Array, ArraySource
 from hpc_fl.engine.assemble.models.model import make_model
 from hpc_fl.engine.rundir import GIVEN, RunDir
@@ -214,7 +215,7 @@ def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> N
 def write_csv(output: Path, header: Sequence[str], lines: Iterable[Sequence[str]]) -> None:
     """Write a CSV file in UTF-8. Raise DataError if that fails."""
     try:
-        with output.open("w", newline="", encoding="utf-8") as file:
+        with replacing(output) as draft, draft.open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file)
             writer.writerow(map(escape_formula, header))
             writer.writerows(lines)

@@ -160,7 +160,7 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
     site = rules.settings.name if rules.settings else application.name
     # The lead's path is used only if this site has shared that folder before, as both audit logs show.
     if rules.settings is not None and not (
-        first_folder.sent(0).exists() and first_folder.sent(transport.rank).exists()
+        os.access(first_folder.sent(0), os.F_OK) and os.access(first_folder.sent(transport.rank), os.F_OK)
     ):
         first_folder = RunDir(own_path)
     if resume and reviewed.config.data.local and _holds_every_sites_state(first_folder):
@@ -168,15 +168,8 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
 
     # Collect the reasons to refuse. The run's functions are imported only if there is no other reason.
     conflicts = [*reviewed.conflicts, *_exhausted(policy, reviewed.config)]
-    if (
-        rules.settings is not None
-        and application.run_dir is None
-        and not resume
-        and RunDir(own_path).holds_run()
-    ):
-        conflicts.append(
-            Conflict("name", f"the lead's new run would overwrite {own_path}; give another --run-dir")
-        )
+    if reviewed.config.data.local and not (resume and RunDir(own_path).holds_run()):
+        conflicts += _taken_folder(own_path, reviewed.config)
     if not conflicts:
         if application.resolved is None:  # Otherwise this site has seen the plan in an earlier generation.
             _announce(site, reviewed, rules, own_path)
@@ -188,6 +181,15 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
     )
     agreement.require_sites(limits)
     return agreement
+
+
+def _taken_folder(path: Path, config: Config) -> list[Conflict]:
+    """Return a conflict if a new run cannot use the site's folder."""
+    try:
+        RunDir(path).require_unused(config)
+    except ConfigError as error:
+        return [Conflict("--run-dir", str(error).removeprefix("--run-dir: "))]
+    return []
 
 
 def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None, Proposal]:

@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.core.lock_file import exclusive
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError
 from hpc_fl.privacy.account import decode_calls, encode_calls
 from hpc_fl.privacy.accounting import epsilon_of

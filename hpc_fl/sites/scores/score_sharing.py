@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.errors import few

@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from hpc_fl.core.filesystem import create_private, sync_file
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -158,13 +157,7 @@ def new_key_file(name: str, authority: Path | None, valid: timedelta, lead_gener
 
 def write_private(path: Path, content: bytes) -> None:
     """Replace ``path`` atomically with a file that only its owner can read. Raises ConfigError."""
-    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
     try:
-        with create_private(temporary) as file:
-            file.write(content)
-            sync_file(file)
-        temporary.replace(path)
+        replace_durably(path, content, private=True)
     except OSError as error:
-        if temporary.exists():
-            temporary.unlink()
         raise ConfigError(f"--keys: {path} cannot be written ({error.strerror})") from error

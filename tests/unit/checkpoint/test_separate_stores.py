@@ -16,7 +16,7 @@ from torch import nn
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.session import Session
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, ConfigError
 
 
 def model() -> nn.Module:
@@ -106,8 +106,10 @@ def test_a_site_without_its_state_is_named(tmp_path: Path, train: Train) -> None
         CheckpointError, match=r"/b/run/checkpoints: .*round-00000001 holds no state of parties"
     ):
         train(resume=True)
-    shutil.rmtree(kept)
     shutil.rmtree(tmp_path / "a")
+    with pytest.raises(ConfigError, match="/b/run holds a run"):
+        train(rounds=1)
+    shutil.rmtree(tmp_path / "b")
     train(rounds=1, training={"epochs": 1, "executor": "loop"})
     shutil.rmtree(kept)
     shutil.copytree(tmp_path / "kept", kept)

@@ -16,13 +16,14 @@ from support import jobs
 from torch import nn
 
 import hpc_fl
-from hpc_fl.checkpoint.files import replace_durably, write_tensors
+from hpc_fl.checkpoint.files import write_tensors
 from hpc_fl.checkpoint.space import require_space
 from hpc_fl.checkpoint.tensor_file import map_tensors
 from hpc_fl.comm.launch.liveness import REPORT_FILE, leave_report
 from hpc_fl.comm.launch.mpirun import environment, find_mpirun
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core import lock_file
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.data import leaf
 from hpc_fl.data.builtin.cache import cached_bytes
 from hpc_fl.errors import CheckpointError, ConfigError

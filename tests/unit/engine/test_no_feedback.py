@@ -117,6 +117,13 @@ def test_feedback_stays_off_if_a_resume_does_not_name_the_key(tmp_path, caplog):
     assert "dropped" not in caplog.text
 
 
+def test_feedback_stays_off_if_the_first_command_sets_a_decay(tmp_path):
+    first = FOURBIT | {"error_feedback": {"decay": 0.9}}
+    train(tmp_path, "a", exchange=first, rounds=1)
+    train(tmp_path, "a", exchange=NO_FEEDBACK, rounds=2, resume=True)
+    assert not config_for_resume(RunDir(tmp_path), config(**KEYS | {"exchange": first})).exchange.keeps
+
+
 def test_a_run_whose_codec_was_chosen_for_it_may_also_turn_feedback_off(tmp_path):
     train(tmp_path, "a")
     asked = config(**KEYS | {"exchange": {"codec": "auto", "error_feedback": False}})

@@ -1,16 +1,21 @@
 """A run folder, or an export, loads in transformers or PEFT as the model that the run has returned."""
 
-import json
+import errno
+import hashlib
 import sys
 from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 
 import peft
 import pytest
 import torch
 import transformers as hf
 from laws.batch_runs import QUIET, train
-from safetensors.torch import load_file
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
 from support import fork_server, jobs
+from support.folders import contents
 from torch import nn
 from typer.testing import CliRunner
 
@@ -49,6 +54,7 @@ FAMILIES = {
     "t5": ("T5ForConditionalGeneration", T5, TEXT),
     "whisper": ("WhisperForConditionalGeneration", WHISPER, SPEECH),
     "vit": ("ViTForImageClassification", SIZES | {"image_size": 8, "patch_size": 4}, IMAGES),
+    "neox": ("GPTNeoXForCausalLM", DECODER | {"tie_word_embeddings": True}, TEXT),
     "mixtral": ("MixtralForCausalLM", DECODER | {"num_local_experts": 3}, TEXT),
     "resnet": (
         "ResNetForImageClassification",
@@ -61,6 +67,10 @@ LORA = partial(peft.LoraConfig, r=2, target_modules=["q_proj", "v_proj"], **CAUS
 ADAPTERS = {
     "lora": ("llama", LORA),
     "head": ("bert", partial(peft.LoraConfig, r=2, task_type="SEQ_CLS", modules_to_save=["pooler"])),
+    "renamed": (
+        "vit",
+        partial(peft.LoraConfig, r=2, target_modules="all-linear", modules_to_save=["classifier"]),
+    ),
     "dora": ("llama", partial(LORA, use_dora=True)),
     "experts": ("mixtral", partial(LORA, target_parameters=["experts.down_proj"])),
     "batch norm": ("resnet", partial(peft.LoraConfig, r=2, target_modules=["convolution"])),
@@ -131,6 +141,25 @@ def test_the_run_folder_and_its_export_load_as_the_trained_model(family, tmp_pat
         loaded = job.assert_loads(folder, model)
         assert loaded.config.id2label == model.config.id2label
     assert not job.notices()
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_weights_are_those_that_save_pretrained_writes(family, tmp_path):
+    job = Job(tmp_path, family)
+    model = job.train()
+    model.save_pretrained(tmp_path / "theirs")
+    theirs = load_file(tmp_path / "theirs" / "model.safetensors")
+    for folder in (job.run, Path(job.export())):
+        with safe_open(folder / "model.safetensors", "pt") as file:
+            assert file.metadata() == {"format": "pt"}
+        ours = load_file(folder / "model.safetensors")
+        if theirs.keys() <= model.state_dict().keys() and ours.keys() != theirs.keys():
+            model.load_state_dict(ours)  # Where the names are the same, the tied copies stay.
+            ours = {key: ours[key] for key in theirs}
+        torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+    checkpoint = load_file(job.run / "checkpoints" / "round-00000002" / "model.safetensors")
+    assert checkpoint.keys() == model.state_dict().keys()
 
 
 @pytest.mark.parametrize("method", ADAPTERS)
@@ -258,12 +287,11 @@ def test_a_partys_own_model_is_exported(tmp_path):
     torch.testing.assert_close(sum(heads) / 2, model.classifier.weight)
 
 
-def test_a_compiled_model_loads_from_its_export_and_its_adapter(tmp_path):
+def test_a_compiled_model_loads_from_its_folder_its_export_and_its_adapter(tmp_path):
     with torch.compiler.set_stance("force_eager"):
         job = Job(tmp_path / "whole")
         model = job.train(lambda: torch.compile(job.load(), backend="eager"))
-        assert not (job.run / "config.json").exists()
-        assert "--format pretrained" in job.notices()[0]
+        job.assert_loads(job.run, model)
         job.assert_loads(job.export(), model)
 
         job = Job(tmp_path / "adapted")
@@ -302,17 +330,139 @@ def test_a_model_that_its_configuration_does_not_build_gets_none(tmp_path):
     assert "classifier.0.weight" in job.notices()[0]
 
 
-@pytest.mark.parametrize("name", ["config.json", "adapter"])
-def test_a_file_of_the_users_in_the_way_stays_and_is_a_warning(name, tmp_path):
+def test_generation_settings_that_would_not_load_leave_the_state_dict(tmp_path):
+    def build():
+        model = job.load()
+        model.generation_config.num_return_sequences = 3
+        return model
+
+    job = Job(tmp_path, "mixtral")
+    model = job.train(build)
+    assert not (job.run / "config.json").exists()
+    assert "num_return_sequences" in job.notices()[0]
+    model.load_state_dict(load_file(job.run / "model.safetensors"))
+
+
+def test_a_quantised_model_that_transformers_cannot_save_gets_no_configuration(tmp_path):
+    def build():
+        model = job.load()
+        model.hf_quantizer = SimpleNamespace(is_serializable=lambda: False)  # as quanto's answers
+        return model
+
     job = Job(tmp_path)
-    job.run.mkdir()
+    job.train(build)
+    assert not (job.run / "config.json").exists()
+    with pytest.raises(CheckpointError, match="cannot save this quantised model"):
+        job.export()
+
+
+@pytest.mark.parametrize("name", ["config.json", "adapter", "adapter/adapter_config.json"])
+def test_a_file_of_the_users_in_the_way_is_refused(name, tmp_path):
+    job = Job(tmp_path)
+    (job.run / name).parent.mkdir(parents=True)
     (job.run / name).write_text('{"lr": 1}')
-    job.train(job.adapted if name == "adapter" else None, ranks=2)
-    (notice,) = job.notices()
-    assert notice.startswith("warning: ")
-    assert name in notice
-    assert json.loads((job.run / name).read_text()) == {"lr": 1}
-    assert (job.run / "model.safetensors").exists()
+    before = contents(job.run)
+    with pytest.raises(ConfigError, match=f"holds {name}"):
+        job.train(None if name == "config.json" else job.adapted, ranks=2)
+    assert contents(job.run) == before
+
+
+@pytest.mark.parametrize("shard_size", ["1GB", "2KB"])
+def test_neither_a_run_nor_an_export_replaces_or_hides_the_base_model(shard_size, tmp_path):
+    job = Job(tmp_path)
+    job.load().save_pretrained(other := tmp_path / "other", max_shard_size=shard_size)
+    before = contents(other)
+    job.train(job.adapted)
+    with pytest.raises(ConfigError, match="no export has a record"):
+        job.export("-o", other)
+    job.run = other
+    with pytest.raises(ConfigError, match=r"model\.safetensors"):
+        job.train(job.adapted)
+    assert contents(other) == before
+
+
+def test_an_export_replaces_an_earlier_one_unless_that_is_its_base_or_was_changed(tmp_path):
+    job = Job(tmp_path)
+    model = job.train()
+    tuned = Path(job.export("-o", tmp_path / "tuned"))
+    (tuned / "tokenizer.json").write_text("{}")
+    other = Job(tmp_path / "bert", "bert")
+    classifier = other.train()
+    other.assert_loads(other.export("-o", tuned), classifier)
+    assert not (tuned / "generation_config.json").exists()
+    job.assert_loads(job.export("-o", tuned), model)
+    assert (tuned / "tokenizer.json").exists()
+
+    before = contents(tuned)
+    second = Job(tmp_path / "second")
+    second.base = tuned
+    second.train()
+    with pytest.raises(ConfigError, match="the model that the run began with"):
+        second.export("-o", tuned)
+    assert contents(tuned) == before
+
+    second.model_class.from_pretrained(second.run).save_pretrained(tuned)
+    with pytest.raises(ConfigError, match=r"model\.safetensors"):
+        job.export("-o", tuned)
+
+
+def test_an_export_on_a_full_disk_leaves_the_earlier_one(tmp_path, monkeypatch):
+    def full(path, _chunks):
+        path.write_bytes(b"half")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    job = Job(tmp_path)
+    job.train()
+    before = contents(tuned := Path(job.export("-o", tmp_path / "tuned")))
+    monkeypatch.setattr("hpc_fl.checkpoint.pretrained.write_without_hash", full)
+    with pytest.raises(CheckpointError, match="No space left"):
+        job.export("-o", tuned)
+    assert contents(tuned) == before
+
+
+@pytest.mark.parametrize("has_checksum", [True, False], ids=["ended", "killed"])
+def test_a_resume_updates_the_adapter_of_format_14(has_checksum, tmp_path):
+    job = Job(tmp_path)
+    job.train(job.adapted, rounds=1)
+    (job.run / "hpc_fl-files.json").unlink()
+    if has_checksum:
+        weights = job.run / "adapter" / "adapter_model.safetensors"
+        (job.run / "adapter.sha256").write_text(hashlib.sha256(weights.read_bytes()).hexdigest())
+    job.assert_loads(job.run / "adapter", job.train(job.adapted, resume=True))
+    assert not (job.run / "adapter.sha256").exists()
+
+
+@pytest.mark.parametrize("adapted", [False, True])
+def test_a_script_that_saves_its_result_into_the_run_folder_can_resume(adapted, tmp_path):
+    job = Job(tmp_path)
+    folder = job.run / "adapter" if adapted else job.run
+    run = partial(job.train, job.adapted if adapted else None, resume=True)
+    run(rounds=1).save_pretrained(folder)
+    job.assert_loads(folder, run(rounds=2))
+
+
+def test_a_resume_does_not_replace_another_model_of_the_users(tmp_path):
+    job = Job(tmp_path)
+    job.train(job.adapted, rounds=1).merge_and_unload().save_pretrained(job.run)
+    before = contents(job.run)
+    with pytest.raises(ConfigError, match="is not the model that the run has written"):
+        job.train(job.adapted, resume=True)
+    assert contents(job.run) == before
+
+    (job.run / "model.safetensors").unlink()
+    job.assert_loads(job.run / "adapter", job.train(job.adapted, resume=True))
+
+
+def test_a_model_that_the_users_code_saves_during_the_run_stays(tmp_path):
+    def evaluate(_model, _batches, _context):
+        save_file({"mine": torch.ones(2)}, job.run / "model.safetensors")
+        return {"loss": 1.0}
+
+    job = Job(tmp_path)
+    config = hpc_fl.make_config({"rounds": 1, "parties": 2, "partition": "shuffle", "telemetry": QUIET})
+    hpc_fl.train(config, model=job.load, dataset=job.data(), run_dir=job.run, evaluate=evaluate)
+    assert list(load_file(job.run / "model.safetensors")) == ["mine"]
+    assert "your code has written" in (job.run / "events.jsonl").read_text()
 
 
 def test_an_adapter_that_the_users_code_saves_during_the_run_stays(tmp_path):
@@ -374,7 +524,10 @@ def test_an_adapter_of_an_earlier_end_does_not_outlast_a_failure(tmp_path, monke
 def test_an_export_replaces_no_model_of_the_run_and_takes_no_8_bit_weights(tmp_path):
     job = Job(tmp_path)
     job.train()
-    for options in (["-o", job.run], ["-o", job.run / "checkpoints" / "round-00000002"], ["--small"]):
+    for options in (
+        *(["-o", job.run / name] for name in ("", "checkpoints/round-00000002", "config.yaml")),
+        ["--small"],
+    ):
         with pytest.raises(ConfigError):
             job.export(*options)
 

@@ -25,7 +25,8 @@ from hpc_fl.bench.scaling.sweep.results import SHOWN, SweepResults, digest_of
 from hpc_fl.bench.scaling.sweep.workload import Point as Point
 from hpc_fl.bench.scaling.sweep.workload import SweepWorkload
 from hpc_fl.cluster.prediction.machine import Machine
-from hpc_fl.core.output_paths import replaceable
+from hpc_fl.core.outputs import replaceable
+from hpc_fl.core.own_files import require_no_run_file
 from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.errors import ConfigError
@@ -50,6 +51,7 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
             raise ConfigError(f"{idle[0]}: has no effect with measure=0; remove it")
         _show(_stored_curves(table, predicts=bool(predicts)), table, figures)
         return
+    require_no_run_file("csv", table)
     with replaceable(table) as file:
         curves = yield from _measure(opts, settings or {}, file, predicts=bool(predicts))
     _show(curves, table, figures)

@@ -6,7 +6,6 @@ prediction continues.
 
 from __future__ import annotations
 
-import os
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -21,6 +20,7 @@ from rich.table import Table
 from hpc_fl.bench.scaling.sweep.curves import MEASURED, SHARED_CORES, Curve, RoundTime, ranks_in_words
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point
 from hpc_fl.cluster.prediction.round_clock import PARTS
+from hpc_fl.core.own_files import require_output, require_own
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_table
 from hpc_fl.errors import ConfigError
@@ -115,9 +115,12 @@ def figure_paths(given: str, table: Path) -> list[Path]:
     path = Path(given) if given else table.with_suffix(".png")
     if (path.suffix[1:].lower() or "png") not in FigureCanvasBase.get_supported_filetypes():
         raise ConfigError(f"figure: got {path}, expected a file such as scaling.png, .svg or .pdf")
-    if path.is_dir() or not os.access(path.parent, os.W_OK):
-        raise ConfigError(f"figure: {path} cannot be written; give a file in a folder that exists")
-    return [path] if given else [path, path.with_suffix(".pdf")]
+    paths = [path] if given else [path, path.with_suffix(".pdf")]
+    for file in paths:
+        require_output("figure", file, [table])
+        if not given:  # The figures beside an earlier sweep's table are that sweep's.
+            require_own(file, lambda _: table.exists(), "or name the figure with plot=")
+    return paths
 
 
 def draw(curves: Sequence[Curve], paths: Sequence[Path]) -> None:

@@ -10,8 +10,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.config import Config
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.versions import git_commit
 from hpc_fl.errors import ConfigError
 

@@ -53,7 +53,7 @@ SPLIT_MODEL: Final = MessageKind(
 )
 FOLDERS: Final = MessageKind(
     "folders",
-    "random marks that show which ranks share a run folder, and whether it has room for the checkpoints",
+    "random marks that show which ranks share a run folder, and whether it is free and has enough room",
     "which sites share a folder; no path but that of rank 0's folder",
 )
 CHECKPOINTS: Final = MessageKind(
