@@ -236,8 +236,10 @@ class FunctionExecutor(LoopExecutor):
             raise ModelError(
                 f"training.local: the function has added {few(sorted(after.keys() - before.keys()), 2)} to "
                 "the model. Add what is trained in the function that builds the model, and keep a frozen "
-                "reference in a model of its own. TRL's DPOTrainer adds an adapter as its reference unless "
-                "you pass ref_model=: load the base model a second time for that, without an adapter."
+                "reference in a model of its own. TRL's trainers add the adapter 'ref' as their reference. "
+                "For DPOTrainer and KTOTrainer, pass ref_model=: load the base model a second time for that, "
+                "without an adapter. For GRPOTrainer and RLOOTrainer, end the function with: "
+                "if 'ref' in model.peft_config: model.delete_adapter('ref')"
             )
         if replaced := [name for name in after | before if after.get(name) is not before.get(name)]:
             advice = "Change the values of the model's parameters in place, for example with load_state_dict."

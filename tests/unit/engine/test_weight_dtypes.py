@@ -108,7 +108,7 @@ def test_an_added_reference_is_an_error_that_names_ref_model(tmp_path):
     def local(model, *_):
         model.reference = copy.deepcopy(model.head).requires_grad_(False)
 
-    with pytest.raises(ModelError, match=r"has added reference\.bias.*ref_model="):
+    with pytest.raises(ModelError, match=r"has added reference\.bias.*ref_model=.*GRPO.*delete_adapter"):
         train(tmp_path, Net, local)
 
 
