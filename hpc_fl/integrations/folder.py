@@ -5,6 +5,7 @@ nobody. A sharded model's residuals are a distributed checkpoint in ``compressio
 """
 
 import json
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -17,9 +18,12 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from hpc_fl.errors import CheckpointError
 from hpc_fl.integrations.model import CompressedModel, warn_of_no_residuals, warn_of_other_kind
+from hpc_fl.integrations.rank_files import foreign_file_error, is_state, save_state
 
 _COUNTS: Final = "compression_bytes.json"
 _KEY: Final = "compression"
+_STATE_KEYS: Final = {"format", "buckets", "world_size"}
+"""The entries that tell a rank's residuals from a user's file of the same name."""
 
 
 def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequence[int]) -> None:
@@ -27,13 +31,16 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
     if not models:
         return
     folder.mkdir(parents=True, exist_ok=True)
+    if dist.get_rank() == 0:
+        _require_counts(folder / _COUNTS)
     for number, model in enumerate(models):
         if model.state.sharded:
             # torch's fsync raises where it is unsupported, and torch.save syncs no file of the folder either.
             writer = FileSystemWriter(_sharded(folder, number), sync_files=False)
             save({_KEY: model.state}, storage_writer=writer)
         else:
-            torch.save(model.state.state_dict(), folder / f"{_stem(number)}_{dist.get_rank()}.pt")
+            file = folder / f"{_stem(number)}_{dist.get_rank()}.pt"
+            save_state(model.state.state_dict(), file, _STATE_KEYS)
 
     if dist.get_rank() == 0:
         (folder / _COUNTS).write_text(json.dumps(list(counts)))
@@ -78,8 +85,13 @@ def _sharded(folder: Path, number: int) -> Path:
 
 def _rank_files(folder: Path, number: int) -> dict[int, Path]:
     """Return the files of the model ``number``, by the rank that has written each."""
-    files = {file.stem.rpartition("_")[2]: file for file in folder.glob(f"{_stem(number)}_*.pt")}
-    return {int(rank): file for rank, file in files.items() if rank.isdecimal()}
+    files = {}
+    for file in folder.glob(f"{_stem(number)}_*.pt"):
+        rank = file.stem.removeprefix(f"{_stem(number)}_")
+        # Beyond this job's ranks, the name may be a user's, as in compression_2024.pt.
+        if rank.isdecimal() and (int(rank) < dist.get_world_size() or is_state(file, _STATE_KEYS)):
+            files[int(rank)] = file
+    return files
 
 
 def _files_to_load(files: dict[int, Path]) -> list[Path]:
@@ -99,6 +111,12 @@ def _read(file: Path) -> Any:
             f"{file} cannot be read ({type(error).__name__}). Resume from another checkpoint, or delete the "
             "file to restart its residuals from zero."
         ) from error
+
+
+def _require_counts(file: Path) -> None:
+    """Raise CheckpointError if ``file`` holds anything but byte counts. A kill can leave it empty."""
+    if file.exists() and not re.fullmatch(rb"(\[\d+, \d+\])?", file.read_bytes()):
+        raise foreign_file_error(file)
 
 
 def _read_counts(file: Path) -> list[int]:
