@@ -69,8 +69,8 @@ while federation.rounds < args.rounds:
     federation.round()
 
     dcp.save(saved, checkpoint_id=args.folder / f"round_{federation.rounds:05d}")
-    if dist.get_rank() == 0 and federation.rounds > 1:
-        previous = args.folder / f"round_{federation.rounds - 1:05d}"
+    previous = args.folder / f"round_{federation.rounds - 1:05d}"
+    if dist.get_rank() == 0 and federation.rounds > 1 and not previous.is_symlink():
         for file in [*previous.glob(".metadata"), *previous.glob("__*.distcp")]:
             file.unlink()
         with suppress(OSError):  # The folder stays if it holds other files.
