@@ -1,8 +1,8 @@
 """The Lightning strategy under which nodes are the parties of FedAvg, or the islands of DiLoCo."""
 
 import os
-import shutil
 import warnings
+from contextlib import ExitStack
 from importlib import import_module
 from inspect import signature
 from itertools import chain, islice
@@ -17,9 +17,10 @@ from torch.utils.data import DistributedSampler
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.launchers import launched, sized_launch
 from hpc_fl.errors import ConfigError
+from hpc_fl.integrations.lightning_metrics import confine_metrics
 from hpc_fl.integrations.own_collectives import Evenness, needs_of
 from hpc_fl.integrations.packages import import_framework
-from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
+from hpc_fl.integrations.parties import PartyTraining, of_all_ranks, remove_states
 from hpc_fl.integrations.shared_data import party_digest
 from hpc_fl.optimizers import DiLoCo, FedAvg
 
@@ -83,6 +84,9 @@ class Federated(_DDP):  # type: ignore[misc]
         """Whether the ``fit()`` has taken the last step of ``max_steps`` or ``max_epochs``."""
         self.evaluated_batches: list[list[float]] = []
         """For each rank, the number of batches of each loader in the latest evaluation."""
+        self._has_own_sets = False
+        """Whether the parties' validation or test sets may differ."""
+        self._confined_metrics = ExitStack()
         show_mpirun_ranks_to_lightning()
         self._tasks = int(os.environ["SLURM_STEP_NUM_TASKS"]) if in_step_of_srun() else 1
         if self._tasks > 1:  # Lightning refuses a plain srun -n.
@@ -105,6 +109,7 @@ class Federated(_DDP):  # type: ignore[misc]
             )
         super().setup_environment()
         self.has_ended = False
+        self._has_own_sets = False
         party_group = self.training.connect(self.root_device)
         self.loaded = None
         self._ddp_kwargs["process_group"] = party_group
@@ -114,6 +119,14 @@ class Federated(_DDP):  # type: ignore[misc]
         super().setup(trainer)
         if not any(isinstance(callback, _Rounds) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _Rounds())
+        self._confined_metrics = confine_metrics(self.lightning_module, self._group_with_own_rows)
+
+    def _group_with_own_rows(self) -> Any:
+        """Return the party's group, or None if all ranks now work on one data set."""
+        trainer = self.lightning_module.trainer
+        evaluates = trainer.evaluating or trainer.sanity_checking
+        is_own = self._has_own_sets if evaluates else self.training.has_own_data
+        return self._ddp_kwargs["process_group"] if is_own and self.training.parties > 1 else None
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -127,9 +140,13 @@ class Federated(_DDP):  # type: ignore[misc]
         """Divide the parties' own validation and test sets inside each party (collective)."""
         trainer = self.lightning_module.trainer
         sampler = getattr(dataloader, "sampler", None)
-        if (trainer.evaluating or trainer.sanity_checking) and isinstance(sampler, DistributedSampler):
+        if not (trainer.evaluating or trainer.sanity_checking):
+            return dataloader
+        if isinstance(sampler, DistributedSampler):
             limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
             self._divide_own_set(dataloader, sampler, limit if isinstance(limit, int) else None)
+        else:
+            self._has_own_sets = True
         return dataloader
 
     def _divide_own_set(self, loader: Any, sampler: Any, batches: int | None) -> None:
@@ -182,7 +199,9 @@ class Federated(_DDP):  # type: ignore[misc]
         # With chain, the loader starts only once it is read, inside party_digest's fixed seed.
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
             vars(sampler).update(original_division)
-        elif sampler.total_size > rows:
+            return
+        self._has_own_sets = True
+        if sampler.total_size > rows:
             message = f"Lightning repeats rows to score this party's {rows} rows on {ranks} ranks."
             size = f"a multiple of {ranks}" if total <= per_rank * ranks else "sets of one size"
             warnings.warn(f"{message} Exact metrics need {size}.", RuntimeWarning, stacklevel=2)
@@ -207,8 +226,14 @@ class Federated(_DDP):  # type: ignore[misc]
         return super().reduce(tensor, group, reduce_op)
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Any:
-        """Gather a tensor from all ranks, unless an evaluation would hang or abort in the attempt."""
+        """Gather a tensor from the party's ranks in training, and otherwise from all ranks.
+
+        Raises:
+            ConfigError: If an evaluation would hang or abort in the attempt.
+        """
         trainer = self.lightning_module and self.lightning_module.trainer
+        if trainer and trainer.training and group in (None, dist.group.WORLD):
+            group = self._ddp_kwargs["process_group"]
         evaluates = trainer and (trainer.evaluating or trainer.sanity_checking)
         # The gather would hang if some rank lacks this step, and abort if the tensors' sizes differ.
         if evaluates and (self._is_in_uneven_step(group) or len({*of_all_ranks(tensor.numel(), group)}) > 1):
@@ -238,14 +263,17 @@ class Federated(_DDP):  # type: ignore[misc]
                     tensor.data.copy_(super().reduce(tensor.data.to(self.root_device).double()))
 
     def lightning_module_state_dict(self) -> Any:
-        """Return the model for a checkpoint, which is the merged one if the training ends or stops here."""
+        """Return the model for a checkpoint: the one just scored, or else the merged one at the end."""
         trainer = self.lightning_module.trainer
         stops = self.has_ended or (trainer.should_stop and trainer.fit_loop._can_stop_early)
-        if stops and not trainer.interrupted:
+        if stops and not trainer.interrupted and self.training.scored is None:
             self.training.finish(before_checkpoint=True)
         if not trainer.interrupted:
             self.merge_averages()
-        return super().lightning_module_state_dict()
+        state_dict = super().lightning_module_state_dict()
+        if self.training.scored is not None:
+            self.training.scored.put_into(state_dict, self.lightning_module)
+        return state_dict
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
         """Write the first party's checkpoint, as Lightning does, and then the states of all parties."""
@@ -254,13 +282,13 @@ class Federated(_DDP):  # type: ignore[misc]
             folder = _folder_of(self.broadcast(str(filepath)))
             self.training.save(folder, checkpoint["global_step"], together=True)
         elif self.is_global_zero:
-            shutil.rmtree(_folder_of(filepath), ignore_errors=True)
+            remove_states(_folder_of(filepath))
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint with its parties' folder."""
         super().remove_checkpoint(filepath)
         if self.is_global_zero:
-            shutil.rmtree(_folder_of(filepath), ignore_errors=True)
+            remove_states(_folder_of(filepath))
 
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
         """Read the first party's checkpoint. The other parties' states follow when the training starts."""
@@ -269,6 +297,8 @@ class Federated(_DDP):  # type: ignore[misc]
 
     def teardown(self) -> None:
         """Free the federation, and unwrap the model."""
+        self._confined_metrics.close()
+        self.training.release_model()
         if not self.lightning_module.trainer.interrupted:  # Closing needs all ranks.
             self.training.close()
         super().teardown()
@@ -309,6 +339,10 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
         trainer.strategy.evaluated_batches = of_all_ranks(counts)
         trainer.strategy.merge_if_ended()
         trainer.strategy.merge_averages()
+        trainer.strategy.training.load_mean()
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        trainer.strategy.training.load_own()
 
     def on_test_start(self, trainer: Any, module: Any) -> None:
         trainer.strategy.evaluated_batches = of_all_ranks(trainer.num_test_batches)

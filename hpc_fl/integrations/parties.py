@@ -7,8 +7,8 @@ has a file with its buffers and its outer state. A leader's file adds the party'
 
 import re
 import warnings
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,10 +19,15 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils._pytree import tree_map_only
 
 from hpc_fl.errors import CheckpointError, ConfigError
+from hpc_fl.integrations.mean_model import MeanModel
+from hpc_fl.integrations.rank_files import is_state, peek, save_state
+from hpc_fl.models.preserve import digest_in_place
 from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
 from hpc_fl.optimizers.diloco.words import describe_layout
 
 _WRAPPERS: Final = re.compile(r"^(module\.|_orig_mod\.)+")
+_STATE_KEYS: Final = {"step", "outer", "buffers"}
+"""The entries that tell a rank's state from a user's file of the same name."""
 
 
 def of_all_ranks(value: object, group: dist.ProcessGroup | None = None) -> list[Any]:
@@ -45,6 +50,7 @@ class PartyTraining:
 
     Attributes:
         outer: The FedAvg or DiLoCo of the latest training, or None before it.
+        scored: The model that an evaluation has scored since the last step, if any.
     """
 
     def __init__(
@@ -65,7 +71,9 @@ class PartyTraining:
         self._ranks_per_party = ranks_per_party
         self._options = options
         self.outer: FedAvg | DiLoCo | None = None
+        self.scored: MeanModel | None = None
         self._mesh: DeviceMesh | None = None
+        self._confined_norms: list[nn.SyncBatchNorm] = []
         self._is_merged = False
         self._unmerged: dict[str, Any] | None = None
         """A host copy of the state from before the final merge, for the last checkpoint."""
@@ -116,9 +124,76 @@ class PartyTraining:
                 raise ConfigError("weight: the data set has no length. Pass this party's weight.")
             options["weight"] = len(dataset)
         self.outer = self.method(model, self._mesh["across"], **options)
+        self._weight = float(options.get("weight", 1))
+
+        for layer in model.modules():
+            if isinstance(layer, nn.SyncBatchNorm) and layer.process_group is None:  # None means all ranks.
+                layer.process_group = self._mesh.get_group("inside")
+                self._confined_norms.append(layer)
+
+    def release_model(self) -> None:
+        """Take the party's process group out of the model, which could not be pickled with it."""
+        while self._confined_norms:
+            self._confined_norms.pop().process_group = None
+
+    def load_mean(self) -> None:
+        """Put the weighted mean of the parties' models into the model, for an evaluation (collective).
+
+        :meth:`load_own` undoes this. Nothing is sent for the tensors that are equal on all ranks.
+        """
+        if self.outer is None or self._is_merged or self.parties == 1:
+            return
+        if self.scored is None or not self.scored.is_loaded:
+            self.scored = None  # A callback may have changed the model since. This also frees the memory.
+            share = self._weight / sum(of_all_ranks(self._weight))
+            self.scored = MeanModel(self._differing_tensors(), share)
+        self.scored.load(mean=True)
+
+    def load_own(self) -> None:
+        """Put the party's own values back into the model."""
+        if self.scored is not None:
+            self.scored.load(mean=False)
+
+    @contextmanager
+    def holding(self, *, mean: bool) -> Iterator[None]:
+        """Have the model hold the scored mean, if there is one, or else the party's values, for the block."""
+        scored = self.scored
+        was_loaded = scored is not None and scored.is_loaded
+        if scored is not None:
+            scored.load(mean)
+        try:
+            yield
+        finally:
+            if self.scored is not None:
+                self.scored.load(was_loaded)
+
+    def _differing_tensors(self) -> list[torch.Tensor]:
+        """Return the parameters and saved buffers whose values differ between the ranks (collective)."""
+        assert self.outer is not None
+        changed = set().union(*of_all_ranks(self._trained | set(self.outer.changed_frozen())))
+        saved = self._model.state_dict().keys()
+        tensors: dict[str, torch.Tensor] = {
+            name: param for name, param in self._model.named_parameters() if name in changed
+        }
+        tensors.update((name, buffer) for name, buffer in self._model.named_buffers() if name in saved)
+
+        digests_by_rank = of_all_ranks({name: digest_in_place(tensor) for name, tensor in tensors.items()})
+        differing = []
+        for name in digests_by_rank[0]:
+            digests = {rank_digests.get(name) for rank_digests in digests_by_rank}
+            # A digest is (shape, dtype, checksum). Tensors of several shapes have no mean.
+            layouts = {digest and digest[:2] for digest in digests}
+            if len(digests) > 1 and len(layouts) == 1:
+                differing.append(tensors[name])
+        return differing
+
+    def _forget_scored(self) -> None:
+        self.load_own()
+        self.scored = None
 
     def after_step(self, *, ends_epoch: bool) -> None:
         """Count a step of the optimiser, and end a round if one is due."""
+        self._forget_scored()
         self._steps += 1
         self._is_merged = False
         self._unmerged = None
@@ -141,6 +216,7 @@ class PartyTraining:
             self._unmerged = None
         if self.outer is None or self._is_merged:
             return
+        self._forget_scored()
         if before_checkpoint:
             state = self._state(together=True)
             self._unmerged = tree_map_only(torch.Tensor, lambda tensor: tensor.to("cpu", copy=True), state)
@@ -149,6 +225,8 @@ class PartyTraining:
 
     def close(self) -> None:
         """Free the latest training's resources (collective)."""
+        self._forget_scored()
+        self.release_model()
         outer = self.outer
         self.outer = None
         self._is_merged = False
@@ -178,11 +256,12 @@ class PartyTraining:
 
     def save(self, folder: Path, step: int, *, together: bool = False) -> None:
         """Write this rank's file, collectively if ``together``. A party's first rank adds the optimiser."""
-        saved = (self._unmerged or self._state(together=together)) | {"step": step}
-        if dist.get_rank() == self._leader():
-            saved["own"] = [stateful.state_dict() for stateful in self._party_objects]
         folder.mkdir(parents=True, exist_ok=True)
-        torch.save(saved, folder / f"rank_{dist.get_rank()}.pt")
+        with self.holding(mean=False):
+            saved = (self._unmerged or self._state(together=together)) | {"step": step}
+            if dist.get_rank() == self._leader():
+                saved["own"] = [stateful.state_dict() for stateful in self._party_objects]
+            save_state(saved, folder / f"rank_{dist.get_rank()}.pt", _STATE_KEYS)
 
     def _check_layout(self, folder: Path, step: int) -> None:
         """Raise CheckpointError on all ranks if other parties have saved ``folder`` (collective)."""
@@ -281,8 +360,18 @@ class PartyTraining:
 
 def _saved_as_leader(folder: Path, rank: int, step: int) -> bool | None:
     """Return whether a rank was the first of its party, or None if it has no intact file of this step."""
-    for mmap in (True, False):  # Some file systems cannot map a file.
-        with suppress(Exception):  # torch.load raises whatever its unpickler meets.
-            saved = torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=True, mmap=mmap)
-            return "own" in saved if saved["step"] == step else None
-    return None
+    saved = peek(folder / f"rank_{rank}.pt")
+    return "own" in saved if saved.get("step") == step else None
+
+
+def remove_states(folder: Path) -> None:
+    """Delete the ranks' files in ``folder``, and the folder too if it holds nothing else."""
+    if folder.is_symlink():  # It leads to the states of another checkpoint.
+        return
+    states = [file for file in folder.glob("rank_*.pt") if re.fullmatch(r"rank_\d+", file.stem)]
+    states = [file for file in states if is_state(file, _STATE_KEYS)]
+    with suppress(OSError):
+        for file in states:
+            file.unlink()
+        if states:
+            folder.rmdir()

@@ -1,9 +1,10 @@
-"""Tells one validation set that all parties have from a set for each party."""
+"""Tells one validation set that all parties have from a set for each party, and averages their metrics."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,25 @@ def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
         except Exception:  # What cannot be compared counts as the party's own, so that no row is skipped.
             rank_hash.update(str(dist.get_rank()).encode())
     return blake2b(b"".join(of_all_ranks(rank_hash.digest(), inside))).digest()
+
+
+def mean_by_rows(metrics: Mapping[str, Any], rows: int) -> dict[str, float]:
+    """Return each number's mean over the ranks that have it, weighted by their ``rows`` (collective).
+
+    Other values, such as decoded samples, are not sent.
+    """
+    numbers = {name: value for name, value in metrics.items() if rows and isinstance(value, Real)}
+    weighted: dict[str, list[tuple[Any, int]]] = {}
+    for rank_numbers, rank_rows in of_all_ranks((numbers, rows)):
+        for name, value in rank_numbers.items():
+            weighted.setdefault(name, []).append((value, rank_rows))
+
+    means = {}
+    for name, pairs in weighted.items():
+        values, weights = zip(*pairs, strict=True)
+        is_equal = len(set(values)) == 1  # Such a value keeps its bits and its type.
+        means[name] = values[0] if is_equal else float(np.average(values, weights=weights))
+    return means
 
 
 def _contents(value: Any) -> Iterator[bytes]:

@@ -4,10 +4,10 @@ A party is a group of ranks, and ``inside`` is this party's process group. ``dif
 that returns whether the value differs between any two ranks.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain, cycle, islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import torch
@@ -15,10 +15,10 @@ from torch import Tensor
 from torch import distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
-from hpc_fl.integrations.shared_data import fixed_seed, party_digest
+from hpc_fl.integrations.party_accelerator import all_gather
+from hpc_fl.integrations.shared_data import fixed_seed, mean_by_rows, party_digest
 
 _TRANSFORMERS: Final = import_framework("transformers")
 _ACCELERATE: Final = import_framework("accelerate")
@@ -40,22 +40,54 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
 class PartyEvaluation:
     """Extends one trainer, so that it scores each row of each party once.
 
-    A set that all parties have is divided among all ranks, and any other among the ranks of its party.
+    A set that all parties have is divided among all ranks, and any other among the ranks of its party. The
+    predictions and labels of such an own set stay in the party, and only its metrics are averaged.
     """
 
     def __init__(self, trainer: Any, training: PartyTraining, inside: dist.ProcessGroup) -> None:
         self._trainer = trainer
+        self._training = training
         self._differ = training.differ
         self._inside = inside
         self._digests: dict[str, tuple[Any, bytes]] = {}
         """The latest data set of each metric prefix, and its hash."""
         self._lacks_set = False
         """Whether only other parties have the set that is being evaluated."""
-        trainer.accelerator.prepare_data_loader = partial(_prepare, trainer.accelerator.prepare_data_loader)
+        self._is_evaluating = False
+        self._unreported: tuple[str, int] | None = None
+        """The metric prefix and this rank's rows of an own set that is scored, but not logged yet."""
+        accelerator = trainer.accelerator
+        accelerator.prepare_data_loader = partial(_prepare, accelerator, accelerator.prepare_data_loader)
         trainer.evaluate = partial(self._evaluate, trainer.evaluate)
         trainer.evaluation_loop = partial(self._loop, trainer.evaluation_loop)
 
     def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Evaluate the mean of the parties' models, which a checkpoint of this step will hold."""
+        trainer = self._trainer
+        if hasattr(trainer.optimizer, "eval"):  # A schedule-free optimiser changes the parameters for this.
+            trainer.optimizer.eval()
+        with self._training.holding(mean=True), replaced(self, "_is_evaluating", True):
+            self._training.load_mean()
+            metrics = self._evaluate_sets(evaluate, *args, **kwargs)
+        self.average_report(metrics or {})
+        return metrics
+
+    def average_report(self, metrics: dict[str, Any]) -> dict[str, float]:
+        """Average in place what a subclass has added to an own set's metrics, and return the means.
+
+        TRL adds metrics in ``log``, and other subclasses log on one rank only. So each rank takes part once
+        for each set, at the first of its log, its ``on_evaluate`` and the end of ``evaluate``.
+        """
+        if self._unreported is None:
+            return {}
+        prefix, rows = self._unreported
+        self._unreported = None
+        scores = {name: value for name, value in metrics.items() if name.startswith(("eval_", f"{prefix}_"))}
+        means = mean_by_rows(scores, rows)
+        metrics.update(means)
+        return means
+
+    def _evaluate_sets(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Evaluate each named set over the parties that have it, so that all ranks get all metrics."""
         options = dict(zip(("eval_dataset", "ignore_keys", "metric_key_prefix"), args, strict=False)) | kwargs
         given = options.pop("eval_dataset", None)
@@ -90,33 +122,37 @@ class PartyEvaluation:
         as_objects = trainer.args.eval_use_gather_object
         is_own = self._differ(self._lacks_set) or self._is_own(dataloader, prefix)
         if as_objects and not is_own:
-            return loop(dataloader, description, *args, **kwargs)
+            with trainer.accelerator.spanning(None):
+                return loop(dataloader, description, *args, **kwargs)
 
-        # `group` divides the rows, and `receivers` gather the results. None means all ranks. Predictions on a
-        # party's own set stay in that party.
+        # `group` divides the rows, and gathers the results. None means all ranks.
         group = self._inside if is_own else None
-        receivers = group if description == "Prediction" else None
         batches = [] if self._lacks_set else self._batches(dataloader, group)
-        steps = _Lockstep(trainer, dataloader, batches, receivers)
-
-        # A party with an empty set gets no predictions, on which compute_metrics could run.
-        undivided = getattr(dataloader, UNDIVIDED, None)
-        gets_no_rows = (
-            receivers is not None and _TRANSFORMERS.trainer_utils.has_length(undivided) and not undivided
-        )
+        steps = _Lockstep(trainer, dataloader, batches, group)
         gather = partial(steps.gather, repeats=trainer.args.eval_batch_size, as_objects=as_objects)
         with (
+            trainer.accelerator.spanning(group),
             replaced(trainer.accelerator, "gather", steps.gather),
             replaced(trainer, "gather_function", gather),
-            replaced(trainer, "compute_metrics", None if gets_no_rows else trainer.compute_metrics),
             replaced(trainer.args, "average_tokens_across_devices", False),
         ):
-            return loop(steps, description, *args, **kwargs)
+            output = loop(steps, description, *args, **kwargs)
+
+        # The metrics of predict() describe the predictions that it returns, which are the party's own.
+        if is_own and description != "Prediction":
+            output.metrics.update(mean_by_rows(output.metrics, steps.scored_rows))
+            if self._is_evaluating:
+                self._unreported = prefix, steps.scored_rows
+        return output
 
     def _is_own(self, loader: Any, name: str) -> bool:
-        """Return whether the parties' data sets differ (collective). An unprepared loader is not divided."""
-        if self._inside.size() == dist.get_world_size() or not hasattr(loader, UNDIVIDED):
+        """Return whether the parties' data sets may differ (collective)."""
+        if self._inside.size() == dist.get_world_size():
             return False
+        if not hasattr(
+            loader, UNDIVIDED
+        ):  # The script has built the loader, and has chosen each rank's rows.
+            return True
         dataset = getattr(loader, UNDIVIDED).dataset
         if self._differ(len(dataset) if isinstance(dataset, Sized) else None):
             return True
@@ -153,42 +189,38 @@ class PartyEvaluation:
         return DataLoader(loader.dataset, batch_sampler=indices, **options)
 
 
-def _prepare(prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs: Any) -> Any:
-    """Let Accelerate prepare a loader, and attach the original to the result."""
-    prepared = prepare(data_loader, *args, **kwargs)
+def _prepare(
+    accelerator: Any, prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Let Accelerate prepare a loader for all ranks, and attach the original to the result."""
+    with accelerator.spanning(None):
+        prepared = prepare(data_loader, *args, **kwargs)
     if prepared is not data_loader:
         setattr(prepared, UNDIVIDED, data_loader)
     return prepared
 
 
-def _any_batch(prepared: Any) -> Any:
-    """Return a loader's first batch, with repeated rows if ``drop_last`` leaves none. None means no rows."""
-    loader = getattr(prepared, UNDIVIDED, prepared)
-    with fixed_seed():
-        batch = next(iter(loader), None)
-        if batch is None and getattr(loader, "batch_size", None):
-            rows = next(iter(DataLoader(loader.dataset, loader.batch_size, collate_fn=list)), None)
-            return loader.collate_fn(list(islice(cycle(rows), loader.batch_size))) if rows else None
-    return batch
-
-
 class _Lockstep:
-    """Stands in for a prepared loader, and gives every rank as many steps, because each step is collective.
+    """Stands in for a prepared loader, and gives a group's ranks equally many steps, which are collective.
 
     A rank that has run out of batches evaluates a spare one, whose results :meth:`gather` drops.
+
+    Attributes:
+        scored_rows: The rows that this rank has evaluated so far, without the spare ones.
     """
 
     remainder = 0
     """Tells Accelerate to drop no rows of the last step."""
 
     def __init__(
-        self, trainer: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
+        self, trainer: Any, loader: Any, batches: Iterable[Any], group: dist.ProcessGroup | None
     ) -> None:
-        self._trainer = trainer
+        self._batch_size: int = trainer.args.eval_batch_size
         self._accelerator = trainer.accelerator
         self._loader = loader
         self._batches = batches
-        self._receivers = receivers
+        self._group = group
+        self.scored_rows = 0
         self._rows: int | None = None
         """The rows of this step that count. None means all."""
         self.end_of_dataloader = False
@@ -201,35 +233,17 @@ class _Lockstep:
 
     def _anywhere(self, condition: bool) -> bool:
         count = torch.tensor(int(condition), device=self._accelerator.device)
-        dist.all_reduce(count)
+        dist.all_reduce(count, group=self._group)
         return bool(count)
-
-    def _or_training_batch(self, spare: Any) -> Any:
-        """Return ``spare``, or else own training rows with the other ranks' columns (collective)."""
-        # The keys of the first batch that any rank has. A rank without a mapping sends False.
-        local_columns = isinstance(spare, Mapping) and list(spare)
-        columns = next(filter(None, of_all_ranks(local_columns)), None)
-        rows = self._trainer.train_dataset
-        # Reading from a stream could take rows away from the training.
-        if spare is None and columns and rows is not None and not isinstance(rows, IterableDataset):
-            batch = _any_batch(self._trainer.get_test_dataloader(rows))
-            if isinstance(batch, Mapping) and set(columns) <= set(batch):
-                spare = {name: batch[name] for name in columns}
-
-        if ranks := [rank for rank, lacks in enumerate(of_all_ranks(spare is None)) if lacks]:
-            raise ConfigError(
-                f"The ranks {ranks} have no row to evaluate, and no indexable training set with the same "
-                "columns to keep them in step with the others. Give each party a row."
-            )
-        return spare
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._batches)
         batch = next(batches, None)
-        spare = _any_batch(self._loader) if batch is None else batch
+        spare = batch
         self.end_of_dataloader = not self._anywhere(batch is not None)
-        if not self.end_of_dataloader and self._anywhere(spare is None):
-            spare = self._or_training_batch(spare)
+        if not self.end_of_dataloader and self._anywhere(batch is None):
+            # The group is one party, or all parties have this set, so a rank may borrow another's batch.
+            spare = next(first for first in of_all_ranks(batch, self._group) if first is not None)
 
         self._accelerator.gradient_state._add_dataloader(self)
         try:
@@ -238,6 +252,7 @@ class _Lockstep:
                 next_batch = next(batches, None)
                 self.end_of_dataloader = not self._anywhere(next_batch is not None)
                 self._rows = 0 if batch is None else _TRANSFORMERS.trainer_pt_utils.find_batch_size(batch)
+                self.scored_rows += self._batch_size if self._rows is None else self._rows
                 yield _ACCELERATE.utils.send_to_device(
                     spare if batch is None else batch, self._accelerator.device
                 )
@@ -252,23 +267,19 @@ class _Lockstep:
         Trainer repeats a batch's loss ``repeats`` times, even for a short batch. The surplus is dropped.
         """
         if as_objects and isinstance(tensor, list):
-            return list(chain(*of_all_ranks([] if self._rows == 0 else tensor, self._receivers)))
+            return list(chain(*of_all_ranks([] if self._rows == 0 else tensor, self._group)))
         return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
 
     def _gather_rows(self, values: Tensor, repeats: int | None) -> Tensor:
-        """Concatenate the receivers' tensors along dimension 0, where their lengths may differ."""
+        """Concatenate the ranks' tensors along dimension 0, where their lengths may differ."""
         values = values if values.ndim else values[None]
         # Drop the results of a spare batch, and the surplus copies of a repeated loss.
         if self._rows == 0 or values.shape == (repeats,):
             values = values[: self._rows]
 
         # all_gather needs equal shapes, so each rank pads its rows to the largest count.
-        counts = torch.cat(self._all_gather(torch.tensor([len(values)], device=values.device))).tolist()
+        counts = torch.cat(all_gather(torch.tensor(len(values), device=values.device), self._group)).tolist()
         padded = values.new_zeros((max(1, *counts), *values.shape[1:]))
         padded[: len(values)] = values
-        return torch.cat([part[:count] for part, count in zip(self._all_gather(padded), counts, strict=True)])
-
-    def _all_gather(self, values: Tensor) -> list[Tensor]:
-        parts = [torch.empty_like(values) for _ in range(dist.get_world_size(self._receivers))]
-        dist.all_gather(parts, values, self._receivers)
-        return parts
+        parts = all_gather(padded, self._group)
+        return torch.cat([part[:count] for part, count in zip(parts, counts, strict=True)])

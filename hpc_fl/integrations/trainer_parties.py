@@ -11,6 +11,12 @@ from torch import distributed as dist
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.party_accelerator import (
+    PartyAccelerator,
+    gathers_text,
+    require_separate_data,
+    step_inside_party,
+)
 from hpc_fl.integrations.trainer_evaluation import UNDIVIDED, PartyEvaluation, replaced
 from hpc_fl.integrations.trainer_launch import unprepare
 
@@ -20,7 +26,7 @@ _PARTIES: Final = "parties"
 
 
 class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-defined]
-    """Confines one trainer's DDP and data to a party, and passes its events on to ``training``."""
+    """Confines one trainer's DDP, data and gathers to a party, and passes its events on to ``training``."""
 
     def __init__(self, trainer: Any, training: PartyTraining) -> None:
         self._trainer = trainer
@@ -28,7 +34,9 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         self._checkpoint: str | None = None
         self._inside = inside = training.connect(trainer.args.device)
         self._averages_tokens = False
+        self._check_data()
         accelerator = trainer.accelerator
+        PartyAccelerator.extend(accelerator)
 
         # Accelerate takes DDP's arguments from this handler. The subclass adds the party's process group.
         if (handler := accelerator.ddp_handler) is not None:
@@ -42,14 +50,21 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         # Each extension replaces a method of the trainer, and gets the original as its first argument.
         if training.has_own_data and trainer.args.world_size > 1:
             trainer.get_train_dataloader = partial(self._party_loader, trainer.get_train_dataloader)
+        self._evaluation = None
         if trainer.args.world_size > 1:
-            PartyEvaluation(trainer, training, inside)
+            self._evaluation = PartyEvaluation(trainer, training, inside)
+        trainer.training_step = partial(step_inside_party, trainer, trainer.training_step)
+        trainer.prediction_step = partial(step_inside_party, trainer, trainer.prediction_step)
         trainer.get_batch_samples = partial(self._batches_of_step, trainer.get_batch_samples)
         trainer._maybe_log_save_evaluate = partial(self._report, trainer._maybe_log_save_evaluate)
         trainer._save_checkpoint = partial(self._save_checkpoint, trainer._save_checkpoint)
         trainer._load_best_model = partial(self._load_best_model, trainer._load_best_model)
         if hasattr(trainer, "_run_epoch"):  # The first releases of transformers 5 lack it.
             trainer._run_epoch = partial(self._run_epoch, trainer._run_epoch)
+
+    def _check_data(self) -> None:
+        if self._training.has_own_data and self._training.parties > 1:
+            require_separate_data(self._trainer)
 
     def _party_loader(self, get_loader: Callable[[], Any]) -> Any:
         """Return the training loader, which divides the party's data among the party's ranks alone."""
@@ -70,11 +85,20 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
 
     def train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Train with a model that DDP wraps, also after an evaluation."""
-        unprepare(self._trainer)
-        self._averages_tokens = self._trainer.args.average_tokens_across_devices
-        # Trainer would count the tokens of all parties.
-        with replaced(self._trainer.args, "average_tokens_across_devices", False):
-            return train(*args, **kwargs)
+        trainer = self._trainer
+        self._check_data()  # The script may have added callbacks.
+        unprepare(trainer)
+        self._averages_tokens = trainer.args.average_tokens_across_devices
+        # DiLoCo's islands share one data set, so there a trainer like GRPO's may keep spanning all ranks.
+        is_confined = self._training.parties > 1 and not gathers_text(trainer)
+        try:
+            with (
+                trainer.accelerator.spanning(self._inside if is_confined else None),
+                replaced(trainer.args, "average_tokens_across_devices", False),  # _batches_of_step counts.
+            ):
+                return train(*args, **kwargs)
+        finally:
+            self._training.release_model()
 
     def _batches_of_step(self, get_batches: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and the mean token count of the party's ranks, as DDP takes a mean too."""
@@ -101,14 +125,13 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         log_save_evaluate(*args, **kwargs)
 
     def _save_checkpoint(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Merge the models if a callback stops the training. A best checkpoint keeps what was scored."""
-        state = self._trainer.state
+        """Save the model that this step has scored, or else the merged one if a callback stops here."""
         control = self._trainer.control
-        is_best = self._trainer.args.load_best_model_at_end and state.best_global_step == state.global_step
         # The checkpoint after a SIGTERM comes without should_save, and has no time for a round.
-        if control.should_training_stop and control.should_save and not is_best:
+        if control.should_training_stop and control.should_save and self._training.scored is None:
             self._training.finish(before_checkpoint=True)
-        save(*args, **kwargs)
+        with self._training.holding(mean=True):
+            save(*args, **kwargs)
 
     def _load_best_model(self, load: Callable[[], None]) -> None:
         """End the rounds first, which would take the best model for an update."""
@@ -162,6 +185,16 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """End a round if one is due."""
         self._training.after_step(ends_epoch=float(state.epoch).is_integer())
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **_: Any) -> None:
+        """Average the metrics that a subclass adds to an evaluation's log, also in ``log_history``."""
+        if self._evaluation is not None and (means := self._evaluation.average_report(logs)):
+            state.log_history[-1].update(means)
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
+        """Join that average on a rank that has not logged."""
+        if self._evaluation is not None:
+            self._evaluation.average_report(metrics or {})
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Give all parties the same model."""

@@ -10,7 +10,6 @@ trainer.train()
 Importing this module extends ``TrainingArguments``, so that it finds the ranks of srun and mpirun.
 """
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -66,12 +65,13 @@ def compress(trainer: Any, codec: CodecLike = None, **options: Any) -> TrainingC
 def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: Any) -> PartyTraining:
     """Make a Trainer's nodes the parties of FedAvg, or the islands of DiLoCo. Every rank calls this.
 
-    DDP then averages gradients only inside a party. Checkpoints hold the state of every party, and resume
-    exactly. Trainer's logging and saving involve all ranks, so all parties must take the same number of
-    steps. If their data sets differ in size, set ``max_steps`` and ``every``.
+    DDP and the gathers and reductions of ``trainer.accelerator`` then span only a party during the training.
+    Checkpoints hold the state of every party, and resume exactly. Trainer's logging and saving involve all
+    ranks, so all parties must take the same number of steps. If their data sets differ in size, set
+    ``max_steps`` and ``every``.
 
-    An evaluation covers the rows of all parties. With ``compute_metrics``, all ranks get their predictions
-    and labels.
+    An evaluation scores the mean of the parties' models on the rows of all parties. If their sets differ,
+    ``compute_metrics`` runs inside each party, and its numbers are averaged by rows.
 
     Args:
         trainer: A ``transformers.Trainer`` that has not trained yet. For FedAvg it has this party's data.
@@ -80,6 +80,8 @@ def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: An
 
     Raises:
         ModelError: If ``trainer`` is no Trainer, uses FSDP or DeepSpeed, or already compresses or federates.
+            Under FedAvg, also if it gathers the prompts of all ranks, as TRL's GRPOTrainer does.
+        ConfigError: If a setting would mix the parties' data, as ``precompute_ref_log_probs`` does.
     """
     _require_plain_trainer(trainer, "federate")
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
@@ -89,21 +91,7 @@ def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: An
     training = PartyTraining(method, **options)
     span_all_ranks(trainer)
     _attach(trainer, PartyCallback(trainer, training))
-    if training.has_own_data and training.parties > 1:
-        _warn_of_precomputed_references(trainer.args)
     return training
-
-
-def _warn_of_precomputed_references(arguments: Any) -> None:
-    """Warn on rank 0 if TRL has divided the reference scores among the ranks as if they had one data set."""
-    if getattr(arguments, "precompute_ref_log_probs", False) and arguments.process_index == 0:
-        warnings.warn(
-            "With precompute_ref_log_probs=True, the trainer scores its data as if all ranks had the same "
-            "rows. If the parties' data differ, each trains on the reference scores of other parties' rows. "
-            "Set precompute_ref_log_probs=False.",
-            RuntimeWarning,
-            stacklevel=3,
-        )
 
 
 def _require_plain_trainer(trainer: Any, caller: str) -> None:

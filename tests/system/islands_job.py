@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+import islands_confined as confined
 import islands_mishaps as mishaps
 import islands_parties as parties
 import islands_trainers as trainers
@@ -358,6 +359,13 @@ CHECKS = {
     "trainer_scores_each_row_once": trainers.trainer_scores_each_row_once,
     "lightning_scores_each_row_once": trainers.lightning_scores_each_row_once,
     "trainer_counts_the_tokens_of_a_party": trainers.trainer_counts_the_tokens_of_a_party,
+    "trainer_gathers_inside_a_party": confined.trainer_gathers_inside_a_party,
+    "trainer_refuses_what_crosses_parties": confined.trainer_refuses_what_crosses_parties,
+    "trainer_keeps_labels_inside_a_party": confined.trainer_keeps_labels_inside_a_party,
+    "trainer_saves_the_scored_model": confined.trainer_saves_the_scored_model,
+    "lightning_gathers_inside_a_party": confined.lightning_gathers_inside_a_party,
+    "lightning_keeps_labels_inside_a_party": confined.lightning_keeps_labels_inside_a_party,
+    "lightning_saves_the_scored_model": confined.lightning_saves_the_scored_model,
     "example_with_ddp": example_with_ddp,  # last, because it destroys the process group
 }
 

@@ -3,7 +3,6 @@
 import os
 import shutil
 import sys
-import warnings
 from functools import partial
 from pathlib import Path
 
@@ -289,13 +288,13 @@ def trainer_scores_each_row_once():
     sets = {"unequal": samples(unequal[party]), "equal": samples(equal[party]), "shared": samples(rows(15))}
     sets["stream"] = Stream(unequal[party])
     trainer = make_trainer(rows(12), validation=sets, eval_strategy="epoch")
-    trainer.compute_metrics = lambda found: {"sum": found.predictions.sum()}
+    trainer.compute_metrics = lambda found: {"mean": found.predictions.mean()}
     federate(trainer, DiLoCo, ranks_per_party=3, every=4)
     trainer.train()
     logged = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
     for name, x in zip(sets, map(torch.cat, (unequal, equal, [rows(15)], unequal)), strict=True):
         assert logged[f"eval_{name}_loss"] == loss_on(x, trainer.model), name
-        assert logged[f"eval_{name}_sum"] == pytest.approx(x.sum().item(), abs=1e-4), name
+        assert logged[f"eval_{name}_mean"] == pytest.approx(x.mean().item(), abs=1e-4), name
     for x in (unequal[party], rows(15)):
         assert trainer.predict(samples(x)).predictions.tolist() == x.tolist()
     trainer.args.eval_use_gather_object = True
@@ -306,13 +305,10 @@ def trainer_scores_each_row_once():
         trainer.args.dataloader_drop_last = drops
         found = trainer.evaluate(samples(rows(4 if party else count, party)))
         assert found["eval_loss"] == loss_on(rows(4, 1), trainer.model)
-        assert found["eval_sum"] == pytest.approx(rows(4, 1).sum().item(), abs=1e-4)
+        assert found["eval_mean"] == pytest.approx(rows(4, 1).mean().item(), abs=1e-4)
     found = trainer.predict([{"x": row} for row in rows(2 * party)])
-    assert found.predictions[1].tolist() == rows(2 * party).tolist()
-    assert ("test_sum" in trainer.predict(samples(rows(2 * party))).metrics) == bool(party)
-    trainer.train_dataset = None
-    with pytest.raises(ConfigError, match=r"\[0, 1, 2\] have no row"):
-        trainer.evaluate(samples(rows(2 * party)))
+    assert found.predictions[1].tolist() == rows(2).tolist() if party else found.predictions is None
+    assert ("test_mean" in trainer.predict(samples(rows(2 * party))).metrics) == bool(party)
 
 
 class Collector(list):
@@ -391,18 +387,6 @@ def start_with(first):
         federate(trainer, ranks_per_party=1, every=2, weight=1)
         trainer.train()
         assert torch.equal(torch.cat(trainer.model.batches), own_rows)
-        precomputed_references_of_several_parties_warn_once()
-
-
-def precomputed_references_of_several_parties_warn_once():
-    for method, ranks_per_party, is_wrong in ((FedAvg, 1, True), (FedAvg, 2, False), (DiLoCo, 1, False)):
-        trainer = make_trainer(rows(4))
-        trainer.args.precompute_ref_log_probs = True
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            federate(trainer, method, ranks_per_party=ranks_per_party, every=2)
-        count = sum("precompute_ref_log_probs=False" in str(warning.message) for warning in caught)
-        assert count == (is_wrong and dist.get_rank() == 0)
 
 
 def task_of_srun(rank, port, first):
