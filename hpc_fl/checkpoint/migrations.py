@@ -335,8 +335,20 @@ class From13(Migration):
         _add_missing(tree.get("evaluate"), batch_size=None)
 
 
+class From14(Migration):
+    """Upgrade from format 14, which warned of the cases that are now refused unless ``accept`` lists them.
+
+    The list stays empty, so that a new run from a stored file inherits nothing. ``ResumeInfo`` has what the
+    stored run itself may still do.
+    """
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree, accept=[])
+
+
 STEPS: Final[tuple[type[Migration], ...]] = (
-    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12, From13,
+    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12, From13, From14,
 )  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""

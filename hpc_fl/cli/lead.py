@@ -8,7 +8,7 @@ import os
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -27,8 +27,6 @@ from hpc_fl.errors import ConfigError
 if TYPE_CHECKING:
     from hpc_fl.config import Config
 
-_MIN_SECURE_SITES: Final = 3
-"""The fewest sites for which secure aggregation hides each site's update from the others."""
 SITES = "The sites' names, separated by commas."
 LISTEN = "The address to listen on: [ADDRESS]:PORT."
 KEYS = "The folder with the key files of the lead and each site. Missing keys are generated."
@@ -50,7 +48,9 @@ def lead(
     Each site runs hpc-fl site and needs no open port. The lead relays their messages.
     """
     from hpc_fl.comm.guard import StopSignals
+    from hpc_fl.config.accept import TWO_SITES
     from hpc_fl.engine.rundir import new_folder, unfinished_run
+    from hpc_fl.privacy.opened import MIN_SECURE_SITES
     from hpc_fl.privacy.packages import require_packages
     from hpc_fl.sites.policy import load_policy
     from hpc_fl.sites.policy.review import SiteRules
@@ -80,7 +80,8 @@ def lead(
 
     signals = StopSignals()
     # With cohort.within, the run may begin without absent sites, but not with fewer than these.
-    fewest_sites = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
+    hides_sites = config.exchange.secure is not None and TWO_SITES not in config.accept
+    fewest_sites = max(MIN_SECURE_SITES if hides_sites else 2, sites_needed())
     # Each site receives this when the run begins.
     greeting = json.dumps({"resume": resume, "timeout": config.comm.timeout})
     hub = LeadHub(
@@ -108,15 +109,14 @@ def lead(
 def _check_run(config: Config, names: list[str], new_folder: Path | None) -> None:
     """Raise :class:`ConfigError` if the run cannot be led, and warn of a setting that sites do not take."""
     from hpc_fl.core.telemetry.log import print_and_log
+    from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
     from hpc_fl.engine.rundir import RunDir
     from hpc_fl.sites.policy.reconcile import DEFAULT_LEAST
 
     if not names or not config.data.local:
         raise ConfigError("hpc-fl lead: expected --sites, and data.local=true: each site brings its own data")
-    if config.exchange.secure is not None and len(names) < _MIN_SECURE_SITES:
-        raise ConfigError(
-            f"exchange.secure: got {len(names)} sites, but hiding each site's update needs at least 3"
-        )
+    if config.exchange.secure is not None:
+        require_enough_sites(config, len(names))
     if new_folder is not None and RunDir(new_folder).holds_run():
         raise ConfigError(
             f"--run-dir: {new_folder} holds a run; add --resume to continue it, or choose another folder"

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, ValidationInfo, field_validator
 
+from hpc_fl.config.accept import Entries
 from hpc_fl.config.cohort import All, Cohort
 from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
 from hpc_fl.config.elastic import Elastic
@@ -220,6 +221,7 @@ class RunSchema(Section):
 
     Attributes:
         parties: The number of parties (clients).
+        accept: The cases in which the run continues, although it would refuse them by default.
     """
 
     name: Annotated[Text, Field(pattern=r"^[\w.+-]+$", description="letters, digits and _.+-")] = "digits"
@@ -237,6 +239,7 @@ class RunSchema(Section):
     strategy: Strategy = FedAvg()
     exchange: ExchangeSection = ExchangeSection()
     privacy: Budget = Budget()
+    accept: Entries = ()
     pace: Pace | None = None
     simulate: Simulate | None = None
     student: StudentSection | None = None

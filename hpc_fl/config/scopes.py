@@ -74,7 +74,7 @@ _SHARED: Final = (
     | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")
 )
 _PRIVACY: Final = (
-    frozenset({"data.local"})
+    frozenset({"data.local", "accept"})
     | keys("exchange.secure", "threshold elements by")
     | keys("exchange.transforms", "name args norm per_segment quantile multiplier where")
     | keys("training.dp", "norm multiplier sampling")

@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 _CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
-    "runs", "name", "parallel", "elastic", "deterministic",
+    "runs", "name", "parallel", "elastic", "deterministic", "accept",
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
 

@@ -227,8 +227,8 @@ class NoisySumExchange(SumExchange):
             return self._with_central_noise(integers.int())
 
         secure.among(self._members, self._members, self._context.number)
-        enough = self._contributors >= parties_needed(self.threshold, len(self._cohort))
-        enough = enough and not self._claim.too_few
+        parties_wanted = parties_needed(self.threshold, len(self._cohort), self.opened.min_parties)
+        enough = self._contributors >= parties_wanted and not self._claim.too_few
         losses = torch.tensor([self._loss if enough else nan], dtype=torch.float32)
         if enough:
             secure.allreduce(losses)

@@ -32,21 +32,19 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, RoundTotals, gather_party_ids, gather_round_totals
 from hpc_fl.exchange.shared_indices import SharedIndices
-from hpc_fl.privacy.opened import Claim, OpenedSums
+from hpc_fl.privacy.opened import MIN_SECURE_PARTIES, Claim, OpenedSums
 from hpc_fl.training.context import Round
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
 
-MIN_SECURE_PARTIES: Final = 3
-"""The fewest parties in a secure sum. Of two, each could compute the other's update."""
 UPDATES_SUM: Final = "updates"
 """The purpose under which the sums of a round's updates are recorded."""
 
 
-def parties_needed(threshold: float, cohort: int) -> int:
+def parties_needed(threshold: float, cohort: int, fewest: int = MIN_SECURE_PARTIES) -> int:
     """Return how many parties of a cohort must contribute before their sum may be revealed."""
-    return max(MIN_SECURE_PARTIES, ceil(threshold * cohort))
+    return max(fewest, ceil(threshold * cohort))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -314,7 +312,7 @@ class SecureExchange(SumExchange):
 
     def _why_too_few(self, ranks: int) -> str:
         """Return why the sum of this many ranks would not hide each of them, or an empty string."""
-        parties_wanted = parties_needed(self.threshold, len(self._cohort))
+        parties_wanted = parties_needed(self.threshold, len(self._cohort), self.opened.min_parties)
         ranks_wanted = max(self.exact.needed, self.opened.min_sites)
         if self._parties >= parties_wanted and ranks >= ranks_wanted:
             return ""

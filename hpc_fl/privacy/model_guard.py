@@ -33,6 +33,7 @@ class ModelGuard:
         record: This rank's record. Nothing is checked once it has a reason why no epsilon holds.
         on_leak: The response to a leak.
         constants: The digests of the constants, if an earlier guard of the same module has taken them.
+        advice: The sentence that says how to train in spite of a leak, if the run can.
     """
 
     def __init__(
@@ -41,10 +42,12 @@ class ModelGuard:
         record: PrivacyRecord,
         on_leak: OnLeak = "raise",
         constants: dict[str, Digest] | None = None,
+        advice: str = "",
     ) -> None:
         self._model = model
         self._record = record
         self._on_leak = on_leak
+        self._advice = advice
         # A model with averaged or local buffers is rejected where the noise is built.
         segment_names = {segment.name for segment in (*model.segments, *model.buffer_segments)}
         self._updated = segment_names | {*model.local_state()}
@@ -52,7 +55,7 @@ class ModelGuard:
 
     def for_model(self, model: FlatModel) -> ModelGuard:
         """Return the guard of ``model``, which is this guard's model or a twin of it."""
-        return ModelGuard(model, self._record, self._on_leak, self.constants)
+        return ModelGuard(model, self._record, self._on_leak, self.constants, self._advice)
 
     def _digests(self) -> dict[str, Digest]:
         tensors = state_tensors(self._model.module)
@@ -91,7 +94,7 @@ class ModelGuard:
             raise ModelError(
                 f"no epsilon would hold, because {reason}, which can reveal the samples. Remove that write "
                 "(max_norm, for an nn.Embedding), or make it on public data in the function that builds "
-                "the model."
+                f"the model. {self._advice}".rstrip()
             )
         prefix = EARLIER_EPSILONS if self._on_leak == "withdraw_earlier" else ""
         self._record.no_bound(f"{prefix}{reason} (as nn.Embedding does with max_norm)")

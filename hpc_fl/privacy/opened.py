@@ -28,6 +28,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.opened_log import Arrays, OpenedLog, SumKey, keep_run_id, run_id_in
 
+MIN_SECURE_PARTIES: Final = 3
+"""The fewest parties in a secure sum. Of two, each could compute the other's update."""
 MIN_SECURE_SITES: Final = 3
 """The fewest sites in secure aggregation. Of two, each could compute the other's values."""
 
@@ -92,6 +94,7 @@ class OpenedSums:
         transport: The ranks that take part, or None for no rules.
         names: The name of each party, by id.
         min_sites: The fewest ranks that must contribute to a sum.
+        min_parties: The fewest parties that must contribute to a sum of updates.
         gives_up: Whether :meth:`sum` gives up a sum whose result was lost, so that the run continues.
 
     Attributes:
@@ -104,10 +107,12 @@ class OpenedSums:
         names: Sequence[str] = (),
         min_sites: int = 0,
         *,
+        min_parties: int = MIN_SECURE_PARTIES,
         gives_up: bool = False,
     ) -> None:
         self.names = names
         self.min_sites = min_sites
+        self.min_parties = min_parties
         self.round = 0
         self._gives_up = gives_up
         self._repeated: set[SumKey] = set()

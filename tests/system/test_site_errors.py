@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_the_text_of_one_sites_error_is_shown_once_and_stays_out_of_the_others_files(tmp_path):
-    code, output = mpirun(2, "-c", PROGRAM, folder=tmp_path, HPC_FL_STRICT_GATE="1")
+    code, output = mpirun(2, "-c", PROGRAM, folder=tmp_path)
     assert code == 1, output
     assert output.count("Okapi-Ward") == 1, output
     assert not any(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import os
 import threading
 import traceback
 from collections.abc import Callable
@@ -18,10 +16,6 @@ from hpc_fl.comm.gate.worker import SiteWorker
 from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.errors import PrivacyError
 
-logger = logging.getLogger(__name__)
-
-STRICT_VARIABLE: Final = "HPC_FL_STRICT_GATE"
-"""The environment variable that makes every gate refuse undeclared messages, if it is 1."""
 _COMM_FOLDER: Final = str(Path(__file__).parents[1])
 _FEW_BYTES: Final = 64
 
@@ -35,7 +29,8 @@ class Gate:
 
     Attributes:
         secure: Whether to refuse confidential messages that are neither masked nor encrypted.
-        refuse_undeclared: Whether to refuse messages without a kind. Otherwise they cause a warning.
+        refuse_undeclared: Whether to refuse messages without a kind. Otherwise the log lists them.
+        how_to_accept: The sentence that says how to let such messages through, if this site may.
         checks: Further conditions, such as a site's policy. They run in the sending thread.
         open_log: Returns the audit log. It is None if the run keeps none.
         write_ahead: Whether each message of more than a few numbers is logged before it is sent, as during
@@ -47,7 +42,8 @@ class Gate:
 
     def __init__(self) -> None:
         self.secure = False
-        self.refuse_undeclared = os.environ.get(STRICT_VARIABLE) == "1"
+        self.refuse_undeclared = True
+        self.how_to_accept = ""
         self.checks: list[Check] = []
         self.open_log: Callable[[], Audit] | None = None
         self.write_ahead = False
@@ -56,7 +52,6 @@ class Gate:
         self.worker: SiteWorker | None = None
         self._lock = threading.Lock()
         self._traffic: dict[tuple[str, Protection | None], Traffic] = {}
-        self._warned: set[str] = set()
         _GATES.add(self)
 
     def admit(self, kind: MessageKind, protection: Protection | None, nbytes: int) -> None:
@@ -65,9 +60,12 @@ class Gate:
         Raises:
             PrivacyError: If the message must not be sent. It is then not counted.
         """
-        if kind is UNDECLARED:
-            self._admit_undeclared()
-        elif self.secure and kind.confidential and protection is None and nbytes:
+        if kind is UNDECLARED and self.refuse_undeclared:
+            raise PrivacyError(
+                f"{_sender()} tried to send a message of no declared kind, which this site refuses. Send it "
+                f"through hpc_fl.comm.gate.declare(transport, kind). {self.how_to_accept}".rstrip()
+            )
+        if self.secure and kind.confidential and protection is None and nbytes:
             raise PrivacyError(
                 f"exchange.secure: {_sender()} tried to send {kind.name!r} ({kind.content}) neither masked "
                 "nor encrypted, and nothing was sent. Remove the option or component that sends it."
@@ -100,22 +98,6 @@ class Gate:
             messages = [tally.entry(noise=None) for tally in traffic]
             updates = form_of_updates(traffic) or "none"
             self.open_log().add_outside_rounds({"updates": updates, "phase": phase, "messages": messages})
-
-    def _admit_undeclared(self) -> None:
-        """Refuse a message without a kind, or else warn once for each line of code that sends one."""
-        sender = _sender()
-        advice = "Send it through hpc_fl.comm.gate.declare(transport, kind)."
-        if self.refuse_undeclared:
-            raise PrivacyError(
-                f"{sender} tried to send a message of no declared kind, which this site refuses. {advice}"
-            )
-        if sender not in self._warned:
-            self._warned.add(sender)
-            logger.warning(
-                "%s sends a message of no declared kind, which the audit log lists as undeclared. %s",
-                sender,
-                advice,
-            )
 
 
 _GATES: Final[WeakSet[Gate]] = WeakSet()

@@ -7,6 +7,7 @@ from math import comb
 from typing import Final
 
 from hpc_fl.compression.four_bits import short_name
+from hpc_fl.config.accept import TWO_SITES, how_to_accept
 from hpc_fl.config.cohort import PoissonSection
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
@@ -45,10 +46,13 @@ def check_secure_cohort_size(config: RunSchema) -> Iterator[str]:
     """Yield an error if a secure sum has so few terms that a party could infer another's."""
     # A round sums at most its cohort, and fewer updates if cohort.first closes it early.
     parties = min(getattr(config.cohort, "size", config.parties), config.cohort.first or config.parties)
-    if config.exchange.secure is not None and parties < _FEWEST_IN_A_SUM:
+    is_pair_of_sites = config.data.local and parties == config.parties == 2
+    is_accepted = is_pair_of_sites and TWO_SITES in config.accept
+    if config.exchange.secure is not None and parties < _FEWEST_IN_A_SUM and not is_accepted:
+        otherwise = f" {how_to_accept(TWO_SITES, config.accept)}" if is_pair_of_sites else ""
         yield (
             f"exchange.secure: given with {parties} parties a round, so each party could infer the other's "
-            f"update from the sum. Use at least {_FEWEST_IN_A_SUM} parties a round."
+            f"update from the sum. Use at least {_FEWEST_IN_A_SUM} parties a round.{otherwise}"
         )
     noised = config.exchange.secure is not None and config.exchange.noise is not None
     if noised and _too_few_parties_is_likely(config):

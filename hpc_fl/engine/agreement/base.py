@@ -55,6 +55,11 @@ class Agreement:
         """The fewest ranks that must contribute to a round, or 0."""
         return 0
 
+    @property
+    def forbidden(self) -> frozenset[str]:
+        """The entries of ``accept`` that this rank's policy forbids."""
+        return frozenset()
+
     def open_data(self, read: Callable[[], Opened]) -> Opened:
         """Read this rank's data, at the start or for a reload."""
         return read()

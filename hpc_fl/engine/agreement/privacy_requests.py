@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from hpc_fl.config.accept import ACCEPTABLE, accept_setting
 from hpc_fl.config.privacy import ClipSection, NoiseSection
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Named
@@ -16,6 +17,13 @@ _TRUST: Final = ("local", "distributed", "central")
 
 def weakened_requests(site: RunSchema, run: RunSchema) -> Iterator[Conflict]:
     """Yield a conflict for each privacy setting of ``site`` that ``run`` lacks or weakens."""
+    for entry in run.accept:
+        if run.data.local and entry not in site.accept:
+            yield Conflict(
+                "accept",
+                f"the lead (rank 0) lists {entry}, and this site does not. {ACCEPTABLE[entry]} To agree, add "
+                f"{accept_setting(run.accept)} to this site's settings.",
+            )
     for key, asked, in_run, holds in _comparisons(site, run):
         if not holds:
             yield Conflict(

@@ -18,6 +18,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
 from hpc_fl.config.training import ScheduleSection
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -26,6 +27,7 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -236,10 +238,12 @@ def make_context(
 
     Raises:
         ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
-            larger than the number of parties.
+            larger than the number of parties, or the data's preparation leaves noise without an epsilon.
     """
     if not before.resumed:  # A resumed run keeps its collective, whose residuals are in the checkpoint.
         asked = with_own_codec_collective(asked, world.size)
+    if asked.mode is Mode.VERTICAL and not before.resumed:  # The sites would first compare their ids.
+        require_guarantee(asked, [VERTICAL_NO_BOUND])
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
     reader = data_reader(asked, dataset, before)
@@ -259,6 +263,9 @@ def make_context(
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
     parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
     try:
+        if not before.resumed:
+            require_guarantee(asked, parties.unbounded)
+
         # 2. Build the module.
         built = module_for_parties(asked, model, parties, world, kept, before)
         on_built(built)
@@ -374,7 +381,7 @@ def _with_training(
     # The local training.
     buffers = make_local_buffers(placed.config, flat)
     ledger = Ledger()
-    guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
+    guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
     with as_trial(guard):
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
     training_placement, store = place_training(config, parties, flat, work, given.callbacks, transport)

@@ -14,8 +14,10 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT, SHARED_SETTINGS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.data.data_privacy import guarantee_advice, guards_model
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.callbacks.privacy_store import AccountStore
@@ -51,7 +53,7 @@ def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | N
 
 
 def make_model_guard(
-    config: Config, built: BuiltModule, model: FlatModel, record: PrivacyRecord, *, unguarded: bool
+    config: Config, built: BuiltModule, model: FlatModel, record: PrivacyRecord, before: ResumeInfo
 ) -> ModelGuard | None:
     """Build the guard of a run with noise, and give it the findings of the trial passes.
 
@@ -60,27 +62,32 @@ def make_model_guard(
         built: The module and its findings.
         model: The flat model of that module.
         record: This rank's record.
-        unguarded: Whether the run began in a release without a guard. Such a run always resumes.
+        before: What a resumed run keeps. One that began in a release without a guard always resumes.
 
     Raises:
-        ModelError: If a new run with DP-SGD or a budget has a model that writes private rows into itself.
+        ModelError: If the model writes private rows into itself, and the run may not continue with that.
     """
     if not guards_model(config):
         return None
     strict = config.training.dp is not None or config.privacy.epsilon is not None
     # If the model stores private rows, the guard either raises an error or withdraws the guarantee.
     on_leak: OnLeak
-    if unguarded:
+    if before.unguarded:
         on_leak = "withdraw_earlier"
-    elif strict:
+    elif strict or not _accepts_no_guarantee(config, before):
         on_leak = "raise"
     else:
         on_leak = "withdraw"
 
-    guard = ModelGuard(model, record, on_leak, built.findings.constants)
+    advice = guarantee_advice(config) if config.training.dp is None else ""  # DP-SGD rejects such a model.
+    guard = ModelGuard(model, record, on_leak, built.findings.constants, advice)
     built.findings.constants = guard.constants
     guard.report(built.findings.leaking)
     return guard
+
+
+def _accepts_no_guarantee(config: Config, before: ResumeInfo) -> bool:
+    return NOISE_WITHOUT_GUARANTEE in (*config.accept, *before.accepted)
 
 
 def as_trial(guard: ModelGuard | None) -> AbstractContextManager[None]:
@@ -112,6 +119,7 @@ def make_privacy_callback(
     names: Sequence[str] = (),
     worker: str | None = None,
     recovering: bool = False,
+    before: ResumeInfo = NEW_RUN,
 ) -> PrivacyCallback | None:
     """Build the accountant, continued from earlier sessions, or return None for a run without noise.
 
@@ -130,15 +138,18 @@ def make_privacy_callback(
         names: The names of the parties by id, if sites can be absent.
         worker: This worker's name in an elastic run.
         recovering: Whether the session follows a change of an elastic run's group.
+        before: What a resumed run keeps from its beginning.
 
     Raises:
-        ConfigError: If a new run has a budget that it cannot keep.
+        ConfigError: If no epsilon holds and the run does not accept that, or a budget cannot be kept.
         CheckpointError: If every copy of a stored run's account is lost.
     """
     if config.exchange.noise is None and config.training.dp is None:
         return None
     if scores_are_private and config.stop is not None and config.stop.model_dump(exclude_none=True):
-        record.no_bound("stop ends the run by scores on the parties' own data, which have no noise")
+        record.no_bound(
+            "stop ends the run by scores on the parties' own data, which have no noise (remove it)"
+        )
     transport = declare(transport, PRIVACY_ACCOUNT)
     callback = PrivacyCallback(
         record,
@@ -147,6 +158,8 @@ def make_privacy_callback(
         delta=config.privacy.delta,
         budget=config.privacy.epsilon,
         warn=warn,
+        needs_guarantee=not _accepts_no_guarantee(config, before),
+        advice=guarantee_advice(config),
         local_rounds=config.sends_apart["push"],
         background=config.in_real_time,
         per_party=config.training.dp is not None,

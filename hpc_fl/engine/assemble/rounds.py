@@ -19,7 +19,7 @@ from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
 from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
-from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
+from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.models import lean
@@ -185,7 +185,6 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
 
     # Build the exchange and the scheduler. A lean rank saves GPU memory by sending from its working model.
     opened = make_opened_sums(context)
-    warn_of_few_sites(context)
     is_lean = context.training_placement.division is None and lean.is_lean(
         config, model.device, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )

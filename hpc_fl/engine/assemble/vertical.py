@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND
 from hpc_fl.engine.assemble.data.parties import Alignment
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
@@ -18,12 +19,6 @@ from hpc_fl.exchange import Transforms
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
-
-_NO_BOUND: Final = (
-    "a vertical run trains every party's layers on its raw features, so one person also changes the "
-    "activations of all others, and the labels and the label owner's own features get no noise (the noise "
-    "still masks single activations; for a guarantee, partition by samples and use training.dp)"
-)
 
 
 def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds:
@@ -66,7 +61,7 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
         return transforms, None
 
     require_packages()
-    context.record.no_bound(_NO_BOUND)
+    context.record.no_bound(VERTICAL_NO_BOUND)
     *earlier, clip, _ = config.exchange.transforms  # The last one is the noise.
     exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
     without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))

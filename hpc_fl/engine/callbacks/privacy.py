@@ -27,7 +27,15 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.privacy_store import AccountStore, snapshot_of
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.privacy.account import Account, Guarantee, decode_calls, encode_calls, scale_calls, worst_epsilon
+from hpc_fl.privacy.account import (
+    Account,
+    Guarantee,
+    decode_calls,
+    encode_calls,
+    no_guarantee_error,
+    scale_calls,
+    worst_epsilon,
+)
 from hpc_fl.privacy.record import Calls, Event, Group, PrivacyRecord
 from hpc_fl.training.evaluation.evaluate import Scores
 
@@ -42,7 +50,9 @@ class PrivacyCallback(Callback):
         store: Keeps the account for later sessions.
         delta: The delta of the guarantee.
         budget: The largest epsilon that the run may reach, or None for no limit.
-        warn: Receives a sentence when the run has no guarantee.
+        warn: Receives a sentence when the guarantee changes, or a stored run has none.
+        needs_guarantee: Whether the run ends if no epsilon holds, even without a budget.
+        advice: The sentence that says how to train without a guarantee.
         local_rounds: The rounds of local work in one update, by which forecasts are multiplied.
         background: Whether parties train between rounds, so that one more update can be in flight.
         per_party: Whether every update that counts must come with a call for its party, as in DP-SGD.
@@ -56,6 +66,8 @@ class PrivacyCallback(Callback):
     delta: float
     budget: float | None
     warn: Callable[[str], None]
+    needs_guarantee: bool = True
+    advice: str = ""
     local_rounds: int = 1
     background: bool = False
     per_party: bool = False
@@ -100,8 +112,8 @@ class PrivacyCallback(Callback):
             earlier: The account so far, or None for a new run.
 
         Raises:
-            ConfigError: If a new run has a budget that is too small for one round, or has no bound. Also if
-                this session would take the bound from a run that has kept a budget so far.
+            ConfigError: If no epsilon holds for a run that needs a guarantee, or that has a budget and is new
+                or has kept it so far. Also if a new run's budget is too small for one round.
         """
         if earlier is not None:
             # Continue the earlier account, and add to it what this session's set-up has recorded.
@@ -114,9 +126,12 @@ class PrivacyCallback(Callback):
         if not self.account.unbounded and not self._forecast and not self.account.calls:
             self.account.no_bound(["nothing in this run calls the noise mechanism"])
         self._check_units()
-        if earlier is None:
+        has_new_budget = earlier is None and self.budget is not None
+        if self.account.unbounded and (self.needs_guarantee or has_new_budget):
+            raise no_guarantee_error(self.account.unbounded, self.advice)
+        if has_new_budget:
             self._require_one_round()
-        if self.account.unbounded:
+        if self.account.unbounded and earlier is not None:
             unenforced = "" if self.budget is None else " privacy.epsilon is not enforced."
             self.warn(f"no epsilon is reported for this run, because {self._why}.{unenforced}")
             self.budget = None
@@ -133,13 +148,7 @@ class PrivacyCallback(Callback):
             )
 
     def _require_one_round(self) -> None:
-        if self.budget is None:
-            return
-        if self.account.unbounded:
-            raise ConfigError(
-                f"privacy.epsilon: got {self.budget:g}, but no epsilon holds for this run, because "
-                f"{self._why}. Change that, or remove privacy.epsilon to train without a guarantee."
-            )
+        assert self.budget is not None
         if (first := self._epsilon_with(self._next_reservation())) > self.budget:
             raise ConfigError(
                 f"privacy.epsilon: got {self.budget:g}, and the first round alone comes to {first:.3g}. Use "
@@ -158,10 +167,10 @@ class PrivacyCallback(Callback):
         return Guarantee.of(self.account.calls, self.delta, (event for _, event in self.round_cost))
 
     def before_round(self, round_: int) -> None:
-        if self.samples_move and self.budget is not None:  # Data that have just been read may have no bound.
+        if self.samples_move and self._keeps_bound:  # Data that have just been read may have no bound.
             self._collect()
             if self.account.unbounded:
-                raise self._budget_error()
+                raise self._lost_bound_error()
         if self.stop_reason() is not None:
             raise PrivacyError(f"round {round_ + 1} could exceed the budget privacy.epsilon={self.budget:g}")
         self.account.releases += 1
@@ -339,13 +348,19 @@ class PrivacyCallback(Callback):
             self._lose_bound()
 
     def _lose_bound(self) -> None:
-        """Store that no guarantee holds any more. Raise if the run has a budget, and warn otherwise."""
+        """Store that no guarantee holds any more. Raise if the run must keep one, and warn otherwise."""
         self._store(self._reserved)
-        if self.budget is not None:
-            raise self._budget_error()
+        if self._keeps_bound:
+            raise self._lost_bound_error()
         self.warn(f"no epsilon is reported for this run from now on, because {self._why}.")
 
-    def _budget_error(self) -> PrivacyError:
+    @property
+    def _keeps_bound(self) -> bool:
+        return self.needs_guarantee or self.budget is not None
+
+    def _lost_bound_error(self) -> PrivacyError:
+        if self.budget is None:
+            return PrivacyError(f"no epsilon holds for this run any more, because {self._why}. {self.advice}")
         return PrivacyError(f"privacy.epsilon={self.budget:g} cannot be kept, because {self._why}")
 
     def _check_units(self) -> None:

@@ -5,7 +5,7 @@ Under ``data.local``, the gate admits and counts every message that leaves the s
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from hpc_fl.comm.gate.declaration import site_number, worker_of
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import UNDECLARED_MESSAGES, how_to_accept
 from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.callbacks.audit import AuditLogging
@@ -68,6 +69,20 @@ def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) 
         if gate.worker is None or gate.worker.generation == 1:  # A later rank 0 does not name its folder.
             # The site's folder is private unless it is the one that rank 0 has announced.
             gate.private_folder = None if first.exists() and folder.resolve() == first.resolve() else folder
+
+
+def decide_on_undeclared(
+    transport: Transport, config: Config, unlisted: Collection[str], forbidden: Collection[str]
+) -> None:
+    """Let undeclared messages through the gate if the run accepts them.
+
+    ``unlisted`` are the entries that a stored run accepts besides those of ``config``, and ``forbidden``
+    those that this site's policy forbids.
+    """
+    if (gate := gate_of(transport)) is not None:
+        gate.refuse_undeclared = UNDECLARED_MESSAGES not in (*config.accept, *unlisted)
+        if UNDECLARED_MESSAGES not in forbidden:
+            gate.how_to_accept = how_to_accept(UNDECLARED_MESSAGES, config.accept)
 
 
 def end_set_up(transport: Transport) -> None:

@@ -57,6 +57,7 @@ from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.audit import (
     behind_gate,
+    decide_on_undeclared,
     end_set_up,
     log_set_up,
     logged,
@@ -145,7 +146,10 @@ class Session:
             self._before = NEW_RUN
             if resume:
                 meta = self._recovery.found.meta
-                self._before = read_resume_info(first, RunDir(local_path), transport, agreed, meta)
+                self._before = read_resume_info(
+                    first, RunDir(local_path), transport, agreed, meta, agreement.forbidden
+                )
+            decide_on_undeclared(transport, agreed, self._before.accepted, agreement.forbidden)
             # Reuse the worker's open data set, unless this run reads its data as an earlier release did.
             if elastic is not None and elastic.opened is not None and not self._before.reads_as_earlier:
                 dataset = elastic.opened
@@ -326,6 +330,7 @@ class Session:
             names=context.parties.store.names if allows_absent_sites(context.config) else (),
             worker=self._recovery.worker,
             recovering=self._recovery.repeated,
+            before=self._before,
         )
         rounds_done = snapshot.round if snapshot else 0
         limits = self._agreement.make_limits(context, rounds_done, self._on_regroup)

@@ -18,8 +18,9 @@ from hpc_fl.engine.assemble.data.local_parties import gather_parties
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.data.stores import Stores
+from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
 from hpc_fl.sites.data.alignment import AlignedTables, align_tables
-from hpc_fl.sites.data.preprocess import preprocess, require_declared_columns
+from hpc_fl.sites.data.preprocess import count_sites, preprocess, require_declared_columns
 from hpc_fl.sites.data.site_checks import SiteComparison
 from hpc_fl.sites.data.site_settings import require_same_reading
 from hpc_fl.tables import Preprocessor, unlabelled
@@ -53,6 +54,8 @@ def site_parties(
             else:  # The check is collective, so a rank without a table takes part too.
                 require_declared_columns(config, transport, NO_RULES, ())
         return _vertical_parties(aligned, made.name, transport, stores.device)
+    if config.exchange.secure is not None and transport.size > 1 and not before.resumed:
+        require_enough_sites(config, count_sites(made, transport))  # The set-up has masked sums too.
     made, recipe = preprocess_tables(config, made, transport, before)
     local_data = replace(data.as_local(made), recipe=recipe)
     checks = SiteComparison(config, local_data, transport, before)

@@ -23,7 +23,7 @@ from hpc_fl.comm.gate.kinds.columns import (
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.privacy import check_secure_cohort_size
-from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.data_privacy import is_private, require_guarantee, unbounded_steps
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.privacy.opened import require_first_sum
 from hpc_fl.privacy.statistics import statistics_sum
@@ -32,6 +32,7 @@ from hpc_fl.tables.checks.site_comparison import numeric_warnings
 from hpc_fl.tables.preprocessing.anonymous_union import Sites
 from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.declared import common_declaration
+from hpc_fl.tables.preprocessing.prepare import FITTED
 from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
 
 Loaded = data.Dataset | data.LocalData
@@ -77,6 +78,8 @@ def preprocess(
     if need == _AS_READ:
         return loaded, None
     if need == _TO_FIT:
+        if new_run and config.data.local:  # Fitting sends exact statistics.
+            require_guarantee(config, unbounded_steps(config, FITTED, None))
         return _preprocess_fitted(config, loaded, transport, recipe)
     declared = _declared_preprocessing(config, loaded, transport) if config.data.local else declared
     if recipe not in (None, declared):
@@ -108,6 +111,11 @@ def _require_safe_sums(config: Config, transport: Transport, parties: Sequence[s
         ):
             raise ConfigError(problem)
     require_first_sum(transport, "preprocessing", parties)
+
+
+def count_sites(loaded: Loaded, transport: Transport) -> int:
+    """Return the number of ranks that bring data. Every rank must call this."""
+    return sum(map(bool, allgather_json(declare(transport, PREPROCESSING_NEED), _brings_data(loaded))))
 
 
 def _brings_data(loaded: Loaded) -> bool:

@@ -19,7 +19,12 @@ from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import digest, rounded_content
 from hpc_fl.data.local import label_offset_warning
 from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
-from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.data_privacy import (
+    is_private,
+    needs_guarantee,
+    require_guarantee,
+    unbounded_steps,
+)
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError, few
 from hpc_fl.privacy.statistics import statistics_sum
@@ -70,6 +75,7 @@ class SiteComparison:
     def __init__(
         self, config: Config, local_data: data.LocalData, transport: Transport, before: ResumeInfo
     ) -> None:
+        self._config = config
         self._local_data = local_data
         self._transport = transport
         self._before = before
@@ -78,12 +84,20 @@ class SiteComparison:
 
     def conceal(self, metadata: Metadata) -> Metadata:
         """Return this site's metadata, under secure aggregation without its largest label (collective)."""
+        if needs_guarantee(self._config) and not self._before.resumed:
+            self._require_declared_classes()
         # A preprocessing names the classes of all sites, so their number shows nothing of this site.
         if not self._any_site.secure or self._local_data.recipe is not None:
             return metadata
         return _with_pooled_classes(
             metadata, max(self._local_data.classes or 0, self._before.classes), self._any_site
         )
+
+    def _require_declared_classes(self) -> None:
+        """Refuse the run before any site sends a number of classes that it has read off its labels."""
+        steps = self._local_data.provenance.across_parties if self._local_data.parties else ()
+        if self._any_site([any(step.startswith(INFERRED_CLASSES) for step in steps)])[0]:
+            require_guarantee(self._config, unbounded_steps(self._config, _CLASSES_OF_SOME_SITE, None))
 
     def compare(self, sites: Sequence[Metadata], parties: Sequence[Metadata], classes: int) -> list[str]:
         """Check the sites' data against each other, and return warnings (collective)."""

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.gate.declaration import worker_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
@@ -65,6 +64,10 @@ class Agreement(base.Agreement):
     def min_sites(self) -> int:
         """The largest ``min_sites`` of any rank's policy, or 0."""
         return max(int(limits.get("min_sites", 0)) for limits in self.limits)
+
+    @property
+    def forbidden(self) -> frozenset[str]:
+        return self.policy.forbidden
 
     def open_data(self, read: Callable[[], Opened]) -> Opened:
         """Read this rank's data within the policies' limits. Every rank must call this, also for a reload.
@@ -141,8 +144,6 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
     resume = application.resume
     policy = rules.policy or Policy()
     folder = None
-    if policy.refuse_undeclared_messages and (gate := gate_of(transport)) is not None:
-        gate.refuse_undeclared = True
 
     # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
     worker = worker_of(transport)

@@ -39,6 +39,9 @@ def violations(policy: Policy, config: Config, chosen: Collection[str]) -> Itera
         yield Conflict("exchange.secure", "the policy requires secure aggregation; have the lead set it")
     if policy.require_full_cohort and (key := _partial_cohort(config, deadlines=True)):
         yield Conflict(key, "the policy requires every site in every round (require_full_cohort)")
+    for entry in config.accept:
+        if entry in policy.forbidden:
+            yield Conflict("accept", f"the policy forbids {entry}; have the lead remove it")
     yield from _too_few_sites(policy.min_sites or 1, config)
     if policy.subject is not None or policy.min_category_count is not None:
         if config.data.name == "text":

@@ -38,6 +38,7 @@ def describe_plan(
         "imports": imports or ["no code that the run names"],
         "sends": [*_messages(config)],
         "noise": [_noise(config)],
+        "accepts": config.accept,
         "writes": [
             f"{folder}, with the audit log in sent/" if config.telemetry.audit is not False else f"{folder}"
         ],

@@ -37,7 +37,7 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
         if scope_of(key) is Scope.OWN:
             put(tree, key, _DEFAULTS.get(key))
     try:
-        wanted = make_section(RunSchema, site.applied_to(tree))
+        wanted = make_section(RunSchema, site.applied_to(tree | {"accept": []}))  # A site accepts for itself.
     except ConfigError as error:
         conflicts = [Conflict(_own_key(line, site), _misfit(line)) for line in str(error).splitlines()]
         return Reconciled(tree, {}, conflicts)
@@ -62,7 +62,7 @@ def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Co
     for key in differing_keys(result.chosen, offered):
         scope = scope_of(key)
         site_value = result.chosen[key]
-        if key in replaced or site_value == "auto":
+        if key in replaced or key == "accept" or site_value == "auto":
             continue
         if scope is Scope.SHARED or (scope is Scope.PRIVACY and site_value in (None, [])):
             lead_value = repr(offered[key]) if key in offered else "another setting"

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from pydantic import Field, model_validator
 
+from hpc_fl.config.accept import UNDECLARED_MESSAGES, Entries
 from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.section import Section
 from hpc_fl.config.yaml_loader import Text
@@ -32,7 +33,8 @@ class Policy(Section):
         ledger: The file that records what the runs have spent.
         files: Glob patterns of the files that a run may open. A symbolic link counts as its target.
         functions: The ``package.module:function`` names that a run may import. ``*`` matches any text.
-        refuse_undeclared_messages: End the run rather than send a message of no declared kind.
+        forbid: The entries that a run's ``accept`` must not list.
+        refuse_undeclared_messages: The same as ``undeclared_messages`` in ``forbid``.
 
     Example:
         ```python
@@ -54,7 +56,15 @@ class Policy(Section):
     functions: tuple[Annotated[str, Field(pattern=r"^[\w.*]+:[\w*]+$")], ...] | None = Field(
         None, description="package.module:function, in which * stands for any text"
     )
+    forbid: Entries = ()
     refuse_undeclared_messages: bool = False
+
+    @property
+    def forbidden(self) -> frozenset[str]:
+        """The entries of ``accept`` that either key forbids."""
+        if self.refuse_undeclared_messages:
+            return frozenset({*self.forbid, UNDECLARED_MESSAGES})
+        return frozenset(self.forbid)
 
     @model_validator(mode="after")
     def _check_budget(self) -> Policy:

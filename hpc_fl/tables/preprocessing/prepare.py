@@ -36,7 +36,7 @@ from hpc_fl.tables.readers.raw import RawColumn, RawTable
 from hpc_fl.tables.site_files import require_training_rows
 
 _MANY_RARE_CLASSES: Final = 5
-_FITTED: Final = Provenance(
+FITTED: Final = Provenance(
     across_parties=(
         "column types, means, standard deviations and categories are fitted to the tables without noise "
         "(declare every feature and the target in data.ranges and data.categories)",
@@ -224,7 +224,7 @@ class RawSiteTables:
             for table, people in zip_longest(self.shared, self.shared_people)
         ]
         test = ConcatSource([samples for samples in shared if samples is not None]) if shared else None
-        return LocalData(self.name, parties, recipe.classes, test, provenance=_FITTED)
+        return LocalData(self.name, parties, recipe.classes, test, provenance=FITTED)
 
     def _checked_samples(self, recipe: Preprocessor) -> tuple[LocalData, dict[str, list[Finding]]]:
         """Return the samples, and what each party's table shows without communication."""

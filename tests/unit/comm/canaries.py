@@ -21,7 +21,6 @@ import numpy as np
 
 import hpc_fl
 from hpc_fl.comm import guard
-from hpc_fl.comm.gate.gate import STRICT_VARIABLE
 from hpc_fl.comm.threads.hub import Hub, InProcessWindow
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.sites.tls.connection import Connection
@@ -265,7 +264,6 @@ class Consortium:
             mock.patch.multiple(sys, stdout=console, stderr=console),
             mock.patch.object(logger, "handlers", [console]),
             mock.patch.object(guard, "_AGREEMENT_SECONDS", 0.3),
-            mock.patch.dict("os.environ", {STRICT_VARIABLE: "1"}),
         ):
             level = logger.level
             logger.setLevel(logging.DEBUG)

@@ -1,7 +1,6 @@
 """The gate sees every send of a rank, refuses what must not leave, and keeps a site's errors at the site."""
 
 import json
-import logging
 import runpy
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from hpc_fl.comm import guard as guarding
 from hpc_fl.comm import stalls
 from hpc_fl.comm.gate import MessageKind, declare, failures, gate_of, protected, with_gate
 from hpc_fl.comm.gate.catalogue import kinds_by_module
-from hpc_fl.comm.gate.gate import STRICT_VARIABLE
 from hpc_fl.comm.gate.transport import GatedTransport
 from hpc_fl.comm.launchers import launched
 from hpc_fl.comm.threads.hub import Hub
@@ -136,24 +134,19 @@ def test_a_transport_without_a_gate_is_not_wrapped():
     assert gate_of(transport) is None
 
 
-def test_an_undeclared_send_is_logged_and_warned_of_once(monkeypatch, caplog):
-    monkeypatch.delenv(STRICT_VARIABLE, raising=False)
-
+def test_an_accepted_undeclared_send_is_counted():
     def rank(transport):
         gated = with_gate(transport)
+        gate_of(gated).refuse_undeclared = False
         for _ in range(3):
             gated.broadcast(ones())
         return [(one.kind.name, one.calls) for one in gate_of(gated).take()]
 
-    with caplog.at_level(logging.WARNING, "hpc_fl"):
-        assert run_ranks(2, rank) == [[("undeclared", 3)], []]
-    (warning,) = caplog.messages
-    assert warning.startswith(f"{__name__}, line ")
+    assert run_ranks(2, rank) == [[("undeclared", 3)], []]
 
 
-def test_a_strict_gate_refuses_an_undeclared_send(monkeypatch):
-    monkeypatch.setenv(STRICT_VARIABLE, "1")
-    with pytest.raises(PrivacyError, match="no declared kind"):
+def test_a_gate_refuses_an_undeclared_send_and_names_the_sender():
+    with pytest.raises(PrivacyError, match=f"{__name__}, line .* no declared kind"):
         run_ranks(2, lambda transport: with_gate(transport).allreduce(ones()))
 
 

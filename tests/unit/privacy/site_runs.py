@@ -63,10 +63,7 @@ def flat(result: Any) -> torch.Tensor:
 
 @contextmanager
 def recorded_messages() -> Iterator[tuple[set[tuple[str, str | None]], list[tuple[int, str, Any]]]]:
-    """Yield the kinds and protections that any gate admits, and each rank's arguments of all collectives.
-
-    Undeclared messages are refused meanwhile.
-    """
+    """Yield the kinds and protections that any gate admits, and each rank's arguments of all collectives."""
     kinds = set[tuple[str, str | None]]()
     collectives = []
     admit = Gate.admit
@@ -83,7 +80,6 @@ def recorded_messages() -> Iterator[tuple[set[tuple[str, str | None]], list[tupl
         put(self, key, rank, message)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HPC_FL_STRICT_GATE", "1")
         patch.setattr(Gate, "admit", admitting)
         patch.setattr(Hub, "put", putting)
         yield kinds, collectives

@@ -19,11 +19,6 @@ equality = pytest.importorskip("hpc_fl.privacy.equality")
 SECURE: dict[str, Any] = {"exchange": {"secure": {}}}
 
 
-@pytest.fixture(autouse=True)
-def _refuse_undeclared_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HPC_FL_STRICT_GATE", "1")
-
-
 def stored(folder: Path) -> bytes:
     return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
 

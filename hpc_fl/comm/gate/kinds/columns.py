@@ -6,7 +6,7 @@ from hpc_fl.comm.gate.declaration import MessageKind
 
 PREPROCESSING_NEED: Final = MessageKind(
     "preprocessing need",
-    "whether the site's data need preprocessing, its number of tables, and their number of columns",
+    "whether the site has data, whether they need preprocessing, and its numbers of tables and columns",
     "the same, for each site",
 )
 COLUMN_NAMES: Final = MessageKind(

@@ -113,7 +113,7 @@ FAILURE: Final = MessageKind(
 UNDECLARED: Final = MessageKind(
     "undeclared",
     "whatever your own code sends without declaring a kind",
-    "unknown; the site prints a warning, and a policy can refuse it",
+    "unknown, so it is refused unless `accept` lists `undeclared_messages`",
 )
 
 CONTROL_FRAMES: Final = {"machine": MACHINE, "failure": FAILURE}

@@ -7,18 +7,25 @@ steps for which it does not, and states the claim that remains.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
 
 from hpc_fl.config import Config
+from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Source
 from hpc_fl.data.splits.split import SplitRule
+from hpc_fl.privacy.account import no_guarantee_error
 
 _BY_LABELS: Final = ("dirichlet", "shards")
+VERTICAL_NO_BOUND: Final = (
+    "a vertical run trains every party's layers on its raw features, so one person also changes the "
+    "activations of all others, and the labels and the label owner's own features get no noise (the noise "
+    "still masks single activations; for a guarantee, partition by samples and use training.dp)"
+)
 
 
 def is_private(config: Config) -> bool:
@@ -29,6 +36,30 @@ def is_private(config: Config) -> bool:
 def guards_model(config: Config) -> bool:
     """Return whether private rows must stay out of the model. A vertical run has no epsilon in any case."""
     return is_private(config) and config.mode is not Mode.VERTICAL
+
+
+def guarantee_advice(config: Config) -> str:
+    """Return the sentence that says how to train with noise, but without an epsilon."""
+    advice = how_to_accept(NOISE_WITHOUT_GUARANTEE, config.accept)
+    if config.privacy.epsilon is None:
+        return advice
+    needs_multiplier = "" if config.training.dp is None else ", and give training.dp.multiplier"
+    return f"{advice} Also remove privacy.epsilon{needs_multiplier}."
+
+
+def needs_guarantee(config: Config) -> bool:
+    """Return whether a new run is refused if no epsilon holds for it."""
+    is_accepted = NOISE_WITHOUT_GUARANTEE in config.accept and config.privacy.epsilon is None
+    return is_private(config) and not is_accepted
+
+
+def require_guarantee(config: Config, reasons: Sequence[str]) -> None:
+    """Refuse a new run that :func:`needs_guarantee`, if there are ``reasons`` why no epsilon holds.
+
+    The accountant refuses such a run too, but only after the set-up has sent its exact statistics.
+    """
+    if reasons and needs_guarantee(config):
+        raise no_guarantee_error(reasons, guarantee_advice(config))
 
 
 def split_rule(config: Config, *, legacy: bool = False) -> SplitRule:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from hpc_fl.checkpoint.agreement import on_root
@@ -12,6 +12,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE, TWO_SITES, UNDECLARED_MESSAGES
 from hpc_fl.config.section import Custom
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
@@ -20,6 +21,8 @@ from hpc_fl.engine.rundir import ASKS_OWN_CODEC, FROZEN_NORMS, RunDir
 
 _STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
 """The first run format with step-ahead error feedback, for each value of ``exchange.levels``."""
+_REFUSED_SINCE: Final = {NOISE_WITHOUT_GUARANTEE: 15, TWO_SITES: 15, UNDECLARED_MESSAGES: 15}
+"""The first run format in which each case had to be listed in ``accept``."""
 
 
 def read_resume_info(
@@ -28,6 +31,7 @@ def read_resume_info(
     transport: Transport,
     config: Config,
     meta: Mapping[str, Any] | None = None,
+    forbidden: Collection[str] = (),
 ) -> ResumeInfo:
     """Read what the run began with, since tables may have grown. Every rank must call this.
 
@@ -37,6 +41,7 @@ def read_resume_info(
         transport: All ranks of the run.
         config: The run's configuration.
         meta: The metadata of a commit that is newer than the checkpoints, if there is one.
+        forbidden: The entries of ``accept`` that this rank's policy forbids.
     """
     if config.data.local:
         data_hooks().require_same_reading(first, rank_folder, config)
@@ -46,13 +51,11 @@ def read_resume_info(
         if allows_absent_sites(config):
             parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
-        # Run folders up to format 3 do not record their format.
-        run_format = first.facts().get("format", 3) if began else FORMAT
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
         trains_all_norms = began and not first.facts().get(FROZEN_NORMS)
         asks_codec = not began or ASKS_OWN_CODEC in first.facts()
         unguarded = first.predates_model_guard()
-        return [recipe, *parties, run_format, began, unguarded, trains_all_norms, asks_codec]
+        return [recipe, *parties, _first_format(first), began, unguarded, trains_all_norms, asks_codec]
 
     def own_recipe(party: str) -> Preprocessing | None:
         for folder in (first, rank_folder):
@@ -66,6 +69,10 @@ def read_resume_info(
     recipe, names, classes, run_format, began, unguarded, trains_all_norms, asks_codec = stored
     uncompensated = isinstance(config.exchange.codec, Custom) and not asks_codec
     predates_step_ahead = run_format < _STEPS_AHEAD_SINCE[config.exchange.levels]
+
+    # A site goes by its own folder too, so that a lead gains nothing by calling a run old.
+    own_format = _first_format(rank_folder) if config.data.local else run_format
+    accepted = {entry for entry, since in _REFUSED_SINCE.items() if max(run_format, own_format) < since}
 
     flags = flags_of_format(run_format)
     if unguarded:
@@ -82,8 +89,16 @@ def read_resume_info(
         trains_all_norms=trains_all_norms,
         starts_from_global_model=predates_step_ahead or uncompensated,
         uncompensated=uncompensated,
+        accepted=frozenset(accepted.difference(forbidden)),
         **flags,
     )
+
+
+def _first_format(folder: RunDir) -> int:
+    """Return the format in which the run in ``folder`` began, or today's if it has not begun."""
+    if not folder.config.exists():
+        return FORMAT
+    return int(folder.facts().get("format", 3))  # Run folders up to format 3 do not record their format.
 
 
 def allows_absent_sites(config: Config) -> bool:

@@ -85,6 +85,8 @@ class ResumeInfo:
     """Those releases gave ``exchange.exact`` its default under signSGD."""
     frozen_by_trial: Annotated[bool, _BeforeFormat(14)] = False
     """Those releases never trained a parameter that the model had frozen during a trial pass."""
+    accepted: frozenset[str] = frozenset()
+    """The entries of ``accept`` that hold on this rank unlisted, since the run began before that key."""
 
     @property
     def reads_as_earlier(self) -> bool:

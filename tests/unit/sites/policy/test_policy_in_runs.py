@@ -14,7 +14,6 @@ from policy_runs import DECLARED, QUIET, noise, run_study, study, write_tables
 import hpc_fl
 from hpc_fl.cli.reconnect import report_connection
 from hpc_fl.comm.control import allgather_json, broadcast_bytes
-from hpc_fl.comm.gate import gate_of, with_gate
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -222,19 +221,6 @@ def test_a_budget_refuses_a_run_that_has_no_epsilon(tmp_path: Path) -> None:
     lead = study(DECLARED, training={"dp": {"multiplier": 8.0}}, stop={"patience": 3})
     policy = Policy(max_epsilon=100, ledger=tmp_path / "spent.json")
     assert "a refuses max_epsilon" in refusal(run_study(tmp_path, lead, policy=policy, sites="ab"))
-
-
-@pytest.mark.parametrize("refuses", [False, True])
-def test_a_policy_makes_the_gate_refuse_undeclared_messages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refuses: bool
-) -> None:
-    monkeypatch.delenv("HPC_FL_STRICT_GATE", raising=False)
-    transport = with_gate(solo())
-    rules = SiteRules(Policy(refuse_undeclared_messages=refuses))
-    agree(Application(study(), transport, tmp_path, resume=False, given=(), held=None), rules)
-    gate = gate_of(transport)
-    assert gate is not None
-    assert gate.refuse_undeclared is refuses
 
 
 def test_train_takes_the_file_of_a_policy(tmp_path: Path) -> None:
