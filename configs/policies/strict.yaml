@@ -6,6 +6,6 @@ min_people: 50
 min_category_count: 10
 files: ["/data/*.csv"]           # change this to the files that the study may read
 functions: []                    # built-in models, losses and metrics only
-refuse_undeclared_messages: true
+forbid: [noise_without_guarantee, secure_aggregation_with_two_sites, undeclared_messages]
 # subject: patient_id            # set this if a person can have several rows
 # max_epsilon: 8                 # differential privacy, over all runs with this policy

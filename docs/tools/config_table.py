@@ -2,7 +2,8 @@
 
 A table stands between ``<!-- keys: SECTION -->`` and ``<!-- end -->``. Key, type and default are written from
 the pydantic models; the last column, the meaning, is written by people and kept. So is the last column of the
-tables of codecs, which stand between ``<!-- codecs: FACT, FACT -->`` and ``<!-- end -->``.
+tables of codecs, which stand between ``<!-- codecs: FACT, FACT -->`` and ``<!-- end -->``. The table
+after ``<!-- accept -->`` is written from ``ACCEPTABLE``.
 
     python docs/tools/config_table.py            says what is missing or wrong (exit code 1)
     python docs/tools/config_table.py --write    rewrites the tables; new keys get an empty meaning
@@ -26,6 +27,7 @@ from pydantic_core import PydanticUndefined
 from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.specs import SPECS, RotatedOneBitSpec, Spec
 from hpc_fl.config import Config
+from hpc_fl.config.accept import ACCEPTABLE
 from hpc_fl.config.codecs import SECTIONS
 from hpc_fl.config.options import keys
 from hpc_fl.config.section import Custom, FunctionName, Named
@@ -41,6 +43,7 @@ OWN: Final = "your own function"
 
 _BLOCK: Final = re.compile(r"<!-- keys: (\S+) -->\n(.*?)<!-- end -->", re.DOTALL)
 _CODECS: Final = re.compile(r"<!-- codecs: ([^\n]+) -->\n(.*?)<!-- end -->", re.DOTALL)
+_ACCEPT: Final = re.compile(r"<!-- accept -->\n.*?<!-- end -->", re.DOTALL)
 _NAMES: Final[dict[Any, str]] = {
     type(None): "null",
     int: "integer",
@@ -275,6 +278,10 @@ def render(page: str) -> str:
             raise SystemExit(f"{PAGE}: no section {match[1]!r}; there are {', '.join(known)}")
         return _table(match[1], known[match[1]], _meanings(match[2]))
 
+    entries = "".join(f"| `{entry}` | {meaning} |\n" for entry, meaning in ACCEPTABLE.items())
+    page = _ACCEPT.sub(
+        f"<!-- accept -->\n| entry | what you accept |\n|---|---|\n{entries}<!-- end -->", page
+    )
     return _CODECS.sub(_of_codecs, _BLOCK.sub(rewritten, page))
 
 

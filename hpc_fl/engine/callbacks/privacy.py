@@ -51,7 +51,8 @@ class PrivacyCallback(Callback):
         delta: The delta of the guarantee.
         budget: The largest epsilon that the run may reach, or None for no limit.
         warn: Receives a sentence when the guarantee changes, or a stored run has none.
-        needs_guarantee: Whether the run ends if no epsilon holds, even without a budget.
+        needs_guarantee: Whether the run ends if no epsilon holds, even without a budget. If one rank
+            needs that, all do.
         advice: The sentence that says how to train without a guarantee.
         local_rounds: The rounds of local work in one update, by which forecasts are multiplied.
         background: Whether parties train between rounds, so that one more update can be in flight.
@@ -303,6 +304,7 @@ class PrivacyCallback(Callback):
             "more": encode_calls(forecast - self._shared_forecast) if changed else [],
             "less": encode_calls(self._shared_forecast - forecast) if changed else [],
             "unbounded": self.record.unbounded,
+            "needs_guarantee": self.needs_guarantee,
             "party_state": () if self.account.party_state else self.record.party_state(),
         }
         ranks = allgather_json(self.transport, report)
@@ -329,6 +331,7 @@ class PrivacyCallback(Callback):
             if new or more or less:
                 self._stop = None
             self.account.no_bound(reason for rank in ranks for reason in rank["unbounded"])
+            self.needs_guarantee = any(rank["needs_guarantee"] for rank in (report, *ranks))
 
     def _carry_state(self, names: Sequence[str]) -> None:
         self._stop = None

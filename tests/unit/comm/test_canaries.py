@@ -58,7 +58,8 @@ OPTIONS = {
     "student": SECURE | {"student": {"model": "logistic", "steps": 2}},
     "paillier": {"exchange.secure": {"by": "paillier"}},
     "ckks": {"exchange.secure": {"by": "ckks"}},
-    "party noise": SECURE | {"exchange.transforms": NOISE, "strategy.weighting": "equal"},
+    "party noise": SECURE
+    | {"accept": ["noise_without_guarantee"], "exchange.transforms": NOISE, "strategy.weighting": "equal"},
     "dp-sgd": SECURE | DECLARED | {"training.dp": {"multiplier": 1.0}},
     "top-k": {"exchange.codec": {"name": "topk", "k": 2}, "training.steps_by": "speed"},
     "median": {"exchange.aggregator": "median"},

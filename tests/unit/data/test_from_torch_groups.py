@@ -154,7 +154,9 @@ def test_the_local_function_of_a_private_run_gets_the_groups_name(tmp_path):
     def local(_model, _batches, context):
         names.add(context.name)
 
-    settings = config(rounds=1, exchange={"transforms": NOISE}, **weighted("equal"))
+    settings = config(
+        rounds=1, exchange={"transforms": NOISE}, accept=["noise_without_guarantee"], **weighted("equal")
+    )
     hpc_fl.train(settings, model=Net, dataset=grouped(), local=local, run_dir=tmp_path)
     assert names == {"oslo", "paris"}
 

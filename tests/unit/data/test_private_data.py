@@ -44,9 +44,8 @@ def write(path, rows, delimiter=","):
 
 def site(path, noise=DP_SGD, **options):
     section = {"name": "files", "local": True, "train": path, **options}
-    return hpc_fl.make_config(
-        {"model": "logistic", "rounds": 1, "telemetry": QUIET, "data": section, **noise}
-    )
+    tree = {"model": "logistic", "rounds": 1, "telemetry": QUIET, "data": section, **noise}
+    return hpc_fl.make_config(tree | {"accept": ["noise_without_guarantee"]})
 
 
 def parties_of(config, made=None, before=NEW_RUN, transport=None):

@@ -85,7 +85,7 @@ def test_no_site_sends_its_classes_categories_or_statistics_unmasked(
 def test_two_sites_are_refused_before_a_sum_shows_each_the_other(prepare: str | None, tmp_path: Path) -> None:
     tables = [{"a": np.arange(20) % 7 + site / 2, "y": np.arange(20) % 2} for site in range(2)]
     paths = [str(write_table(tmp_path / f"{site}.csv", table)) for site, table in enumerate(tables)]
-    with pytest.raises(ConfigError, match="at least 3 parties"):
+    with pytest.raises(ConfigError, match="got 2 of the 3 sites"):
         run_sites(tmp_path, [{"train": path, "prepare": prepare} for path in paths], exchange={"secure": {}})
     logs = "".join(path.read_text() for path in tmp_path.rglob("sent/*"))
     assert "preprocessing need" in logs

@@ -143,6 +143,7 @@ def test_activations_may_be_encoded_or_noisy(tmp_path: Path, exchange: Any) -> N
 
     def rank(transport: Transport, resume: bool = False) -> Any:
         changes: Any = {"model": "towers", "exchange": exchange, "training": {"epochs": 2}, "rounds": 6}
+        changes["accept"] = ["noise_without_guarantee"]
         config = make_config(tree(tmp_path, SITES[transport.rank], **changes))
         session = Session(config, transport, run_dir=tmp_path / "run", resume=resume)
         assert session.parties.test is not None

@@ -19,7 +19,7 @@ NOISE = {"name": "noise", "multiplier": 4.0, "where": "local"}
 def run(path, ranks, transforms, scale=0.0, **more):
     """Train three parties. The label owner's only feature is 0, and the others' are ``scale``."""
     tree = {"rounds": 1, "parties": 3, "partition": "vertical", "model": "logistic", **more}
-    tree |= {"telemetry": QUIET}
+    tree |= {"telemetry": QUIET, "accept": ["noise_without_guarantee"]}
     tree |= {"exchange": {"transforms": transforms}, "training": {"batch_size": None, "epochs": 1}}
     config = hpc_fl.make_config(tree)
     x = np.full((2000, 3), scale, "f")

@@ -217,10 +217,16 @@ def test_a_crash_and_unforeseen_calls_are_charged_before_they_happen(tmp_path: P
 
 
 def test_a_budget_refuses_a_run_that_has_no_epsilon(tmp_path: Path) -> None:
-    write_tables(tmp_path, "ab")
-    lead = study(DECLARED, training={"dp": {"multiplier": 8.0}}, stop={"patience": 3})
+    write_tables(tmp_path, "a")
+    lead = study(
+        DECLARED,
+        training={"dp": {"multiplier": 8.0}},
+        stop={"patience": 3},
+        accept=["noise_without_guarantee"],
+    )
     policy = Policy(max_epsilon=100, ledger=tmp_path / "spent.json")
-    assert "a refuses max_epsilon" in refusal(run_study(tmp_path, lead, policy=policy, sites="ab"))
+    results = run_study(tmp_path, lead, "accept=[noise_without_guarantee]", policy=policy, sites="a")
+    assert "a refuses max_epsilon" in refusal(results)
 
 
 def test_train_takes_the_file_of_a_policy(tmp_path: Path) -> None:
