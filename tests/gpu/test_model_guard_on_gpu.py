@@ -33,6 +33,7 @@ def test_looked_up_tokens_do_not_show(parallel, frozen, tmp_path):
         "strategy": {"name": "fedavg", "weighting": "equal"},
         "exchange": {"transforms": NOISE},
         "telemetry": QUIET,
+        "accept": ["noise_without_guarantee"],
     }
     data = hpc_fl.from_torch({0: rows}, rows, classes=2)
     result = hpc_fl.train(

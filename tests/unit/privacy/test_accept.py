@@ -70,7 +70,7 @@ def test_an_unknown_entry_is_an_error(value, message):
         (DP, 3, "number of classes"),
         (DP | {"partition": "dirichlet"}, 2, "partition dirichlet"),
         ({"training": {**DP["training"], "balance_classes": True}}, 2, "class counts"),
-        (PARTY_NOISE | {"partition": "vertical"}, 2, "vertical run"),
+        ({"exchange": PARTY_NOISE["exchange"], "partition": "vertical"}, 2, "vertical run"),
         (PARTY_NOISE | {"exchange": {"transforms": ["adaptive_clip", CLIP, NOISE]}}, 2, "adaptive_clip"),
     ],
 )

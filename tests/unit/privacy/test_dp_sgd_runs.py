@@ -181,7 +181,9 @@ def test_samples_that_move_between_parties_are_charged_in_every_round(tmp_path):
 
 
 def test_balanced_classes_have_no_bound(tmp_path):
-    last = run(tmp_path / "counted", POISSON, training={"balance_classes": True})[1][-1]
+    last = run(
+        tmp_path / "counted", POISSON, training={"balance_classes": True}, accept=["noise_without_guarantee"]
+    )[1][-1]
     assert last.get("epsilon") is None
     assert "class counts" in last["no_guarantee"]
     with pytest.raises(ConfigError, match="class counts"):

@@ -20,6 +20,7 @@ TRAINING = {"steps": 2, "batch_size": 4, "executor": "loop", "optimizer": {"name
 NOISE = [{"name": "clip", "norm": 0.01}, {"name": "noise", "multiplier": 5, "where": "central"}]
 PARTY = {"strategy": {"name": "fedavg", "weighting": "equal"}, "exchange": {"transforms": NOISE}}
 DP_SGD = {"training": TRAINING | {"dp": {"norm": 0.1, "multiplier": 5}}}
+ACCEPT = {"accept": ["noise_without_guarantee"]}
 BUDGET = {"privacy": {"epsilon": 50}}
 GOSSIP = DP_SGD | {"exchange": {"topology": "ring"}}
 both = pytest.mark.parametrize("keys", [PARTY, DP_SGD], ids=["party", "dp_sgd"])
@@ -122,12 +123,12 @@ def test_a_write_outside_the_noise_ends_the_epsilon_or_the_run(target, when, tmp
         return
     if target == "frozen" and when is in_training:
         with pytest.raises(ModelError, match="would leak from each party"):
-            train(tmp_path / "without budget", lambda: Writer(target, when), PARTY)
+            train(tmp_path / "accepted", lambda: Writer(target, when), PARTY | ACCEPT)
     else:
-        _, record, _ = train(tmp_path / "without budget", lambda: Writer(target, when), PARTY)
+        _, record, _ = train(tmp_path / "accepted", lambda: Writer(target, when), PARTY | ACCEPT)
         assert "epsilon" not in record
         assert target in record["no_guarantee"]
-    for name, keys in {"budget": PARTY | BUDGET, "dp_sgd": DP_SGD}.items():
+    for name, keys in {"default": PARTY, "budget": PARTY | BUDGET | ACCEPT, "dp_sgd": DP_SGD}.items():
         with pytest.raises(ModelError, match=rf"no epsilon would hold.*{target}"):
             train(tmp_path / name, lambda: Writer(target, when), keys, checkpoint={"every": 1})
         assert largest_saved(tmp_path / name) < 2
@@ -158,7 +159,7 @@ def test_a_write_on_one_rank_ends_the_epsilon_of_all(tmp_path):
         made.append(Writer("frozen", in_training if len(made) == 2 else lambda *_: False))
         return made[-1]
 
-    assert "frozen" in train(tmp_path, model, PARTY, ranks=3)[1]["no_guarantee"]
+    assert "frozen" in train(tmp_path, model, PARTY | ACCEPT, ranks=3)[1]["no_guarantee"]
 
 
 @pytest.mark.parametrize(
@@ -227,6 +228,7 @@ def test_writes_that_ignore_the_samples_keep_the_epsilon(keys, tmp_path):
 def as_begun_without_guard(folder):
     facts = json.loads((folder / "versions.json").read_text())
     del facts["model_guard"]
+    facts["format"] = 14  # The last one whose runs resume without listing what they accept.
     (folder / "versions.json").write_text(json.dumps(facts))
 
 

@@ -165,7 +165,7 @@ def test_each_site_has_the_members_on_disk_before_it_reveals_its_shares(
 )
 def test_no_other_sum_of_a_repeated_round_is_opened(tmp_path: Path, settings: dict[str, Any]) -> None:
     write_tables(tmp_path)
-    settings = settings | {"rounds": 2, "cohort": {"within": 600}}
+    settings = settings | {"rounds": 2, "cohort": {"within": 600}, "accept": ["noise_without_guarantee"]}
     model = flat(train_sites(tmp_path, "abcd", settings)[0])
     remove_newest_checkpoints(tmp_path)
     with recorded_messages() as (kinds, _):
@@ -185,14 +185,6 @@ def test_a_round_of_three_parties_at_two_sites_is_not_opened(tmp_path: Path) -> 
         train_sites(tmp_path, ["ab", "c", "d"], settings)
     assert not opens_any_update(kinds)
     assert read_jsonl(tmp_path / "run/lead/metrics.jsonl")[0]["counted"] == []
-
-
-def test_a_run_of_two_sites_warns_that_masks_hide_neither(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    write_tables(tmp_path)
-    flat(train_sites(tmp_path, ["ab", "cd"], {})[0])
-    assert capsys.readouterr().err.count("Masks do not hide a site's sum") == 3
 
 
 def test_the_log_drops_a_torn_line_and_rejects_a_damaged_one(tmp_path: Path) -> None:

@@ -165,20 +165,24 @@ def test_a_call_outside_the_forecast_is_written_ahead_and_limited_by_the_budget(
 def test_an_update_that_bypassed_the_mechanism_withdraws_the_guarantee(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(PrivacyRecord, "add", lambda *_, **__: None)
-        run(solo(), tmp_path, training=DP_SGD, rounds=1)
-    run(solo(), tmp_path, resume=True, training=DP_SGD, rounds=2)
+        with pytest.raises(PrivacyError, match=r"had no noise.*noise_without_guarantee"):
+            run(solo(), tmp_path, training=DP_SGD, rounds=1)
+    assert not [*tmp_path.rglob("model.safetensors")]
+    with pytest.raises(ConfigError, match="had no noise"):
+        run(solo(), tmp_path, resume=True, training=DP_SGD, rounds=2)
+    run(solo(), tmp_path, resume=True, training=DP_SGD, rounds=2, accept=["noise_without_guarantee"])
     assert "epsilon" not in last(tmp_path)
     assert "in round 1 had no noise" in last(tmp_path)["no_guarantee"]
     assert summary(tmp_path).startswith("no guarantee")
 
 
-def test_without_a_bound_a_budget_is_an_error_and_no_epsilon_is_reported(tmp_path, caplog):
+def test_without_a_bound_a_budget_is_an_error_and_no_epsilon_is_reported(tmp_path):
     changes = CENTRAL | {"exchange": {"transforms": [{"name": "adaptive_clip"}, CLIP, NOISE]}, "rounds": 1}
-    with pytest.raises(ConfigError, match=r"no epsilon holds for this run, because an adaptive_clip"):
+    with pytest.raises(ConfigError, match=r"no epsilon holds for it, because an adaptive_clip"):
         run(solo(), tmp_path / "budget", **changes)
-    run(solo(), tmp_path / "run", **changes | {"privacy": {}})
+    run(solo(), tmp_path / "run", **changes | {"privacy": {}, "accept": ["noise_without_guarantee"]})
     assert "epsilon" not in last(tmp_path / "run")
-    assert "no epsilon is reported for this run, because an adaptive_clip" in caplog.text
+    assert "an adaptive_clip" in last(tmp_path / "run")["no_guarantee"]
 
 
 def test_a_site_with_its_own_folder_restores_the_account_that_rank_0_has_lost(tmp_path):
