@@ -17,7 +17,7 @@ def errors(outputs, targets):
     "options",
     [
         {"training": {"accumulate": 2, "batch_size": 2}, "ranks": 2},
-        {"training": {"dp": {"norm": 0.3, "multiplier": 1e-6}}},
+        {"training": {"dp": {"norm": 0.3, "multiplier": 1e-6}}, "accept": ["noise_without_guarantee"]},
         {"strategy": "ensemble"},
         {"parallel": {"stages": 2, "microbatches": 2, "balance": "layers"}},
         {"parallel": {"shards": 2}},

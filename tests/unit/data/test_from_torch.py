@@ -226,7 +226,7 @@ def test_named_parties_do_not_reveal_that_no_label_is_positive(tmp_path):
 @pytest.mark.parametrize(("noise", "collate"), [(0.0, None), (1.0, None), (0.0, default_collate)])
 def test_samples_that_are_read_into_memory_together_void_the_epsilon(wrap, noise, collate, tmp_path):
     data = from_torch(wrap(Points(9, noise=noise)), Points(4), collate_fn=collate, on_demand=False)
-    reasons = open_session(data, tmp_path, **PRIVATE).parties.unbounded
+    reasons = open_session(data, tmp_path, accept=["noise_without_guarantee"], **PRIVATE).parties.unbounded
     assert ["on_demand=False" in reason for reason in reasons] == ([True] if noise or collate else [])
 
 

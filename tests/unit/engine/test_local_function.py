@@ -283,7 +283,9 @@ def test_a_run_of_format_5_keeps_statistics_that_forward_does_not_change_constan
 def test_noise_claims_no_epsilon_where_the_function_sees_several_parties(tmp_path):
     settings = NOISE, "strategy.weighting=equal"
     assert train(tmp_path / "loop", None, *settings)[1][-1]["epsilon"] > 0
-    record = train(tmp_path / "own", plain, *settings)[1][-1]
+    with pytest.raises(ConfigError, match=r"training\.local.*noise_without_guarantee"):
+        train(tmp_path / "own", plain, *settings)
+    record = train(tmp_path / "own", plain, *settings, "accept=[noise_without_guarantee]")[1][-1]
     assert (record.get("epsilon"), record.get("train_metrics")) == (None, None)
     with pytest.raises(ConfigError, match=r"training\.local"):
         train(tmp_path / "budget", plain, *settings, "privacy.epsilon=50")

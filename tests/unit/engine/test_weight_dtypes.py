@@ -181,7 +181,7 @@ def test_a_private_run_does_not_say_how_many_weights_have_changed(tmp_path):
         return events(tmp_path / name)
 
     assert "changed only 8.3% of the weights" in run("open")
-    private = run("private", noise, "strategy.weighting=equal")
+    private = run("private", noise, "strategy.weighting=equal", "accept=[noise_without_guarantee]")
     assert ROUNDED not in private
     assert "training.autocast" in private
 

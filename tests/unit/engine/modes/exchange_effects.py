@@ -54,6 +54,7 @@ def received_activations(probe, transforms, scale):
     settings = {
         "parties": 2,
         "exchange.transforms": transforms,
+        "accept": ["noise_without_guarantee"],
         "training.loss": f"{__name__}:recording_loss",
     }
     data = dataset(np.float32([[0, 1]] * SAMPLES), np.ones((SAMPLES, 512), np.float32))
