@@ -1,0 +1,996 @@
+- {checkpoint: {every: null}, data: breast_cancer, model: logistic, name: breast_cancer, parties: 6, partition: {alpha: 0.5, min_samples: 16, name: dirichlet}, rounds: 20, training: {batch_size: 32, epochs: 2, optimizer: {lr: 0.1, name: SGD}}}
+- {checkpoint: {every: 50}, cohort: {name: uniform, size: 50}, data: {name: cifar10, root: data}, evaluate: {every: 10, parties: false}, model: {channels: [32, 64], hidden: 128, name: cnn}, name: cifar10, parties: 1000, partition: shuffle, rounds: 1000, training: {batch_size: 10, epochs: 1, optimizer: {lr: 0.1, name: SGD}}}
+- {data: digits, model: {channels: [16, 32], dropout: 0.3, name: cnn}, name: digits, parties: 10, partition: {alpha: 0.5, name: dirichlet}, rounds: 30, seed: 0, strategy: fedavg, training: {batch_size: 16, epochs: 5, optimizer: {lr: 0.05, momentum: 0.9, name: SGD}}}
+- {data: digits, model: {channels: [16, 32], name: cnn}, name: digits_fedadam, parties: 10, partition: {alpha: 0.5, name: dirichlet}, rounds: 30, strategy: {lr: 0.03, name: fedadam, tau: 0.001}, training: {batch_size: 32, epochs: 5, optimizer: {lr: 0.1, name: SGD}}}
+- {data: digits, exchange: {codec: fourbit}, model: {channels: [16, 32], dropout: 0.3, name: cnn}, name: digits_fourbit, parties: 10, partition: {alpha: 0.5, name: dirichlet}, rounds: 30, strategy: fedavg, training: {batch_size: 16, epochs: 5, optimizer: {lr: 0.05, momentum: 0.9, name: SGD}}}
+- {data: digits, evaluate: {estimate: true, every: 5}, exchange: {codec: onebit, topology: exponential}, model: {channels: [16, 32], dropout: 0.3, name: cnn}, name: digits_gossip, parties: 10, partition: {alpha: 0.5, name: dirichlet}, rounds: 30, training: {batch_size: 16, epochs: 5, optimizer: {lr: 0.05, momentum: 0.9, name: SGD}}}
+- {data: digits, exchange: {codec: {name: topk, ratio: 0.1}}, model: {channels: [16, 32], dropout: 0.3, name: cnn}, name: digits_topk, parties: 10, partition: {alpha: 0.5, name: dirichlet}, rounds: 30, strategy: fedavg, training: {batch_size: 16, epochs: 5, optimizer: {lr: 0.05, momentum: 0.9, name: SGD}}}
+- {data: {length: 128, name: text}, evaluate: {every: 5, parties: false}, model: {depth: 3, heads: 4, name: transformer, width: 96}, name: language, parties: 4, partition: natural, rounds: 40, strategy: {name: diloco, weighting: tokens}, training: {batch_size: 8, clip_norm: 1.0, executor: loop, optimizer: {lr: 0.003, name: AdamW, weight_decay: 0.1}, schedule: {name: warmup_cosine, per: step, warmup: 100}, steps: 40}}
+- {checkpoint: {every: 20}, cohort: {name: uniform, size: 10}, data: {name: mnist, root: data}, evaluate: {every: 5, parties: false}, model: {channels: [32, 64], name: cnn}, name: mnist, parties: 100, partition: {labels_per_party: 2, name: shards}, rounds: 200, training: {batch_size: 10, epochs: 5, optimizer: {lr: 0.05, name: SGD}}}
+- {checkpoint: {every: null}, cohort: {name: uniform, size: 10}, data: {classes: 10, name: synthetic, samples: 60000, shape: [784], test_samples: 2000}, evaluate: {every: 10, parties: false}, model: logistic, name: synthetic_lr, parties: 1000, partition: shuffle, rounds: 100, training: {batch_size: 10, epochs: 1, executor: auto, optimizer: {lr: 0.05, name: SGD}}}
+- {data: {classes: 32, name: synthetic, samples: 1024, shape: [32], task: tokens, test_samples: 256}, evaluate: {parties: false}, exchange: {codec: {name: topk, ratio: 0.05}}, model: {depth: 4, name: transformer, width: 64}, name: transformer_2x2, parallel: {microbatches: 4, party_ranks: 2}, parties: 2, partition: shuffle, rounds: 20, training: {batch_size: 32, epochs: 1, optimizer: {lr: 0.001, name: Adam}}}
+- {checkpoint: {every: null}, data: breast_cancer, model: logistic, name: vertical_breast_cancer, parties: 3, partition: vertical, rounds: 20, training: {batch_size: 32, epochs: 2, optimizer: {lr: 0.1, name: SGD}}}
+- {seed: 1}
+- {seed: 8}
+- {rounds: 1}
+- {rounds: 8}
+- {max_failed_rounds: 1}
+- {max_failed_rounds: 8}
+- {max_failed_rounds: null}
+- {stop: {}}
+- {stop: {accuracy: 0.5}}
+- {stop: {accuracy: null}}
+- {stop: {loss: 0.5}}
+- {stop: {loss: 2.0}}
+- {stop: {loss: null}}
+- {stop: {score: 0.5}}
+- {stop: {score: 2.0}}
+- {stop: {score: null}}
+- {stop: {patience: 1}}
+- {stop: {patience: 8}}
+- {stop: {patience: null}}
+- {stop: null}
+- {parties: 1}
+- {parties: 8}
+- {data: {name: digits}}
+- {data: {local: true, name: digits}}
+- {data: {local: false, name: digits}}
+- {data: {name: digits, online: 1}}
+- {data: {name: digits, online: 8}}
+- {data: {name: digits, online: null}}
+- {data: {augment: {flip: true, size: 3}, name: digits}}
+- {data: {augment: {crop: 1, size: 3}, name: digits}}
+- {data: {augment: {crop: 8, size: 3}, name: digits}}
+- {data: {augment: {noise: 0.5, size: 3}, name: digits}}
+- {data: {augment: {noise: 2.0, size: 3}, name: digits}}
+- {data: {augment: {mix: true, size: 3}, name: digits}}
+- {data: {augment: null, name: digits}}
+- {data: {holdout: 1, name: digits}}
+- {data: {holdout: 8, name: digits}}
+- {data: {name: breast_cancer}}
+- {data: {local: true, name: breast_cancer}}
+- {data: {local: false, name: breast_cancer}}
+- {data: {name: breast_cancer, online: 1}}
+- {data: {name: breast_cancer, online: 8}}
+- {data: {name: breast_cancer, online: null}}
+- {data: {augment: {flip: true, size: 3}, name: breast_cancer}}
+- {data: {augment: {crop: 1, size: 3}, name: breast_cancer}}
+- {data: {augment: {crop: 8, size: 3}, name: breast_cancer}}
+- {data: {augment: {noise: 0.5, size: 3}, name: breast_cancer}}
+- {data: {augment: {noise: 2.0, size: 3}, name: breast_cancer}}
+- {data: {augment: {mix: true, size: 3}, name: breast_cancer}}
+- {data: {augment: null, name: breast_cancer}}
+- {data: {holdout: 1, name: breast_cancer}}
+- {data: {holdout: 8, name: breast_cancer}}
+- {data: {name: mnist, root: data}}
+- {data: {local: true, name: mnist, root: data}}
+- {data: {local: false, name: mnist, root: data}}
+- {data: {name: mnist, online: 1, root: data}}
+- {data: {name: mnist, online: 8, root: data}}
+- {data: {name: mnist, online: null, root: data}}
+- {data: {augment: {flip: true, size: 3}, name: mnist, root: data}}
+- {data: {augment: {crop: 1, size: 3}, name: mnist, root: data}}
+- {data: {augment: {crop: 8, size: 3}, name: mnist, root: data}}
+- {data: {augment: {noise: 0.5, size: 3}, name: mnist, root: data}}
+- {data: {augment: {noise: 2.0, size: 3}, name: mnist, root: data}}
+- {data: {augment: {mix: true, size: 3}, name: mnist, root: data}}
+- {data: {augment: null, name: mnist, root: data}}
+- {data: {name: mnist, root: data, verify: true}}
+- {data: {name: mnist, root: data, verify: false}}
+- {data: {name: fashion_mnist, root: data}}
+- {data: {local: true, name: fashion_mnist, root: data}}
+- {data: {local: false, name: fashion_mnist, root: data}}
+- {data: {name: fashion_mnist, online: 1, root: data}}
+- {data: {name: fashion_mnist, online: 8, root: data}}
+- {data: {name: fashion_mnist, online: null, root: data}}
+- {data: {augment: {flip: true, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: {crop: 1, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: {crop: 8, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: {noise: 0.5, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: {noise: 2.0, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: {mix: true, size: 3}, name: fashion_mnist, root: data}}
+- {data: {augment: null, name: fashion_mnist, root: data}}
+- {data: {name: fashion_mnist, root: data, verify: true}}
+- {data: {name: fashion_mnist, root: data, verify: false}}
+- {data: {name: cifar10, root: data}}
+- {data: {local: true, name: cifar10, root: data}}
+- {data: {local: false, name: cifar10, root: data}}
+- {data: {name: cifar10, online: 1, root: data}}
+- {data: {name: cifar10, online: 8, root: data}}
+- {data: {name: cifar10, online: null, root: data}}
+- {data: {augment: {flip: true, size: 3}, name: cifar10, root: data}}
+- {data: {augment: {crop: 1, size: 3}, name: cifar10, root: data}}
+- {data: {augment: {crop: 8, size: 3}, name: cifar10, root: data}}
+- {data: {augment: {noise: 0.5, size: 3}, name: cifar10, root: data}}
+- {data: {augment: {noise: 2.0, size: 3}, name: cifar10, root: data}}
+- {data: {augment: {mix: true, size: 3}, name: cifar10, root: data}}
+- {data: {augment: null, name: cifar10, root: data}}
+- {data: {name: cifar10, root: data, verify: true}}
+- {data: {name: cifar10, root: data, verify: false}}
+- {data: {name: cifar100, root: data}}
+- {data: {local: true, name: cifar100, root: data}}
+- {data: {local: false, name: cifar100, root: data}}
+- {data: {name: cifar100, online: 1, root: data}}
+- {data: {name: cifar100, online: 8, root: data}}
+- {data: {name: cifar100, online: null, root: data}}
+- {data: {augment: {flip: true, size: 3}, name: cifar100, root: data}}
+- {data: {augment: {crop: 1, size: 3}, name: cifar100, root: data}}
+- {data: {augment: {crop: 8, size: 3}, name: cifar100, root: data}}
+- {data: {augment: {noise: 0.5, size: 3}, name: cifar100, root: data}}
+- {data: {augment: {noise: 2.0, size: 3}, name: cifar100, root: data}}
+- {data: {augment: {mix: true, size: 3}, name: cifar100, root: data}}
+- {data: {augment: null, name: cifar100, root: data}}
+- {data: {name: cifar100, root: data, verify: true}}
+- {data: {name: cifar100, root: data, verify: false}}
+- {data: {name: leaf, root: data}}
+- {data: {local: true, name: leaf, root: data}}
+- {data: {local: false, name: leaf, root: data}}
+- {data: {name: leaf, online: 1, root: data}}
+- {data: {name: leaf, online: 8, root: data}}
+- {data: {name: leaf, online: null, root: data}}
+- {data: {augment: {flip: true, size: 3}, name: leaf, root: data}}
+- {data: {augment: {crop: 1, size: 3}, name: leaf, root: data}}
+- {data: {augment: {crop: 8, size: 3}, name: leaf, root: data}}
+- {data: {augment: {noise: 0.5, size: 3}, name: leaf, root: data}}
+- {data: {augment: {noise: 2.0, size: 3}, name: leaf, root: data}}
+- {data: {augment: {mix: true, size: 3}, name: leaf, root: data}}
+- {data: {augment: null, name: leaf, root: data}}
+- {data: {name: leaf, root: data, sequences: true}}
+- {data: {name: leaf, root: data, sequences: false}}
+- {data: {name: huggingface, path: file}}
+- {data: {local: false, name: huggingface, path: file}}
+- {data: {name: huggingface, online: null, path: file}}
+- {data: {augment: {flip: true, size: 3}, name: huggingface, path: file}}
+- {data: {augment: {crop: 1, size: 3}, name: huggingface, path: file}}
+- {data: {augment: {crop: 8, size: 3}, name: huggingface, path: file}}
+- {data: {augment: {noise: 0.5, size: 3}, name: huggingface, path: file}}
+- {data: {augment: {noise: 2.0, size: 3}, name: huggingface, path: file}}
+- {data: {augment: {mix: true, size: 3}, name: huggingface, path: file}}
+- {data: {augment: null, name: huggingface, path: file}}
+- {data: {name: huggingface, party: null, path: file}}
+- {data: {name: huggingface, path: file, subset: null}}
+- {data: {holdout: 0.5, name: huggingface, path: file}}
+- {data: {holdout: null, name: huggingface, path: file}}
+- {data: {name: synthetic}}
+- {data: {local: true, name: synthetic}}
+- {data: {local: false, name: synthetic}}
+- {data: {name: synthetic, online: 1}}
+- {data: {name: synthetic, online: 8}}
+- {data: {name: synthetic, online: null}}
+- {data: {augment: {flip: true, size: 3}, name: synthetic}}
+- {data: {augment: {crop: 1, size: 3}, name: synthetic}}
+- {data: {augment: {crop: 8, size: 3}, name: synthetic}}
+- {data: {augment: {noise: 0.5, size: 3}, name: synthetic}}
+- {data: {augment: {noise: 2.0, size: 3}, name: synthetic}}
+- {data: {augment: {mix: true, size: 3}, name: synthetic}}
+- {data: {augment: null, name: synthetic}}
+- {data: {name: synthetic, samples: 1}}
+- {data: {name: synthetic, samples: 8}}
+- {data: {classes: 8, name: synthetic}}
+- {data: {classes: null, name: synthetic}}
+- {data: {name: synthetic, test_samples: 1}}
+- {data: {name: synthetic, test_samples: 8}}
+- {data: {name: synthetic, task: classification}}
+- {data: {name: synthetic, task: tokens}}
+- {data: {name: synthetic, task: regression}}
+- {data: {name: synthetic, noise: 0.5}}
+- {data: {name: synthetic, noise: 2.0}}
+- {data: {name: synthetic, noise: null}}
+- {data: {name: npz, path: file}}
+- {data: {local: true, name: npz, path: file}}
+- {data: {local: false, name: npz, path: file}}
+- {data: {name: npz, online: 1, path: file}}
+- {data: {name: npz, online: 8, path: file}}
+- {data: {name: npz, online: null, path: file}}
+- {data: {augment: {flip: true, size: 3}, name: npz, path: file}}
+- {data: {augment: {crop: 1, size: 3}, name: npz, path: file}}
+- {data: {augment: {crop: 8, size: 3}, name: npz, path: file}}
+- {data: {augment: {noise: 0.5, size: 3}, name: npz, path: file}}
+- {data: {augment: {noise: 2.0, size: 3}, name: npz, path: file}}
+- {data: {augment: {mix: true, size: 3}, name: npz, path: file}}
+- {data: {augment: null, name: npz, path: file}}
+- {data: {classes: 8, name: npz, path: file}}
+- {data: {classes: null, name: npz, path: file}}
+- {data: {local: true, name: files}}
+- {data: {name: text}}
+- {data: {local: true, name: text}}
+- {data: {local: false, name: text}}
+- {data: {name: text, online: 1}}
+- {data: {name: text, online: 8}}
+- {data: {name: text, online: null}}
+- {data: {augment: {flip: true, size: 3}, name: text}}
+- {data: {augment: {crop: 1, size: 3}, name: text}}
+- {data: {augment: {crop: 8, size: 3}, name: text}}
+- {data: {augment: {noise: 0.5, size: 3}, name: text}}
+- {data: {augment: {noise: 2.0, size: 3}, name: text}}
+- {data: {augment: {mix: true, size: 3}, name: text}}
+- {data: {augment: null, name: text}}
+- {data: {name: text, train: null}}
+- {data: {name: text, test: null}}
+- {data: {holdout: 0.5, name: text}}
+- {data: {holdout: null, name: text}}
+- {data: {length: 1, name: text}}
+- {data: {length: 8, name: text}}
+- {data: {name: text, stride: 1}}
+- {data: {name: text, stride: 8}}
+- {data: {name: text, stride: null}}
+- {data: {field: false, name: text}}
+- {data: {field: null, name: text}}
+- {data: {name: text, site: null}}
+- {data: {name: 'own:thing'}}
+- {data: {local: true, name: 'own:thing'}}
+- {data: {local: false, name: 'own:thing'}}
+- {data: {name: 'own:thing', online: 1}}
+- {data: {name: 'own:thing', online: 8}}
+- {data: {name: 'own:thing', online: null}}
+- {data: {augment: {flip: true, size: 3}, name: 'own:thing'}}
+- {data: {augment: {crop: 1, size: 3}, name: 'own:thing'}}
+- {data: {augment: {crop: 8, size: 3}, name: 'own:thing'}}
+- {data: {augment: {noise: 0.5, size: 3}, name: 'own:thing'}}
+- {data: {augment: {noise: 2.0, size: 3}, name: 'own:thing'}}
+- {data: {augment: {mix: true, size: 3}, name: 'own:thing'}}
+- {data: {augment: null, name: 'own:thing'}}
+- {partition: {name: sample, size: 3}}
+- {partition: {name: sample, size: 1}}
+- {partition: {name: sample, size: 8}}
+- {partition: {name: dirichlet}}
+- {partition: {alpha: 0.5, name: dirichlet}}
+- {partition: {alpha: 2.0, name: dirichlet}}
+- {partition: {min_samples: 1, name: dirichlet}}
+- {partition: {min_samples: 8, name: dirichlet}}
+- {partition: {balanced: true, name: dirichlet}}
+- {partition: {balanced: false, name: dirichlet}}
+- {partition: {name: shards}}
+- {partition: {labels_per_party: 1, name: shards}}
+- {partition: {labels_per_party: 8, name: shards}}
+- {partition: {alpha: 0.5, name: quantity}}
+- {partition: {alpha: 2.0, name: quantity}}
+- {partition: {exponent: 0.5, name: quantity}}
+- {partition: {exponent: 2.0, name: quantity}}
+- {partition: {name: shuffle}}
+- {partition: {name: natural}}
+- {partition: {name: features}}
+- {partition: {name: vertical}}
+- {model: {name: logistic}}
+- {model: {name: mlp}}
+- {model: {name: cnn}}
+- {model: {kernel: 1, name: cnn}}
+- {model: {kernel: 8, name: cnn}}
+- {model: {name: cnn, padding: 1}}
+- {model: {name: cnn, padding: 8}}
+- {model: {hidden: 1, name: cnn}}
+- {model: {hidden: 8, name: cnn}}
+- {model: {dropout: 0.5, name: cnn}}
+- {model: {name: lenet}}
+- {model: {kernel: 1, name: lenet}}
+- {model: {kernel: 8, name: lenet}}
+- {model: {name: lenet, padding: 1}}
+- {model: {name: lenet, padding: 8}}
+- {model: {name: resnet18}}
+- {model: {name: resnet18, norm: batch}}
+- {model: {name: resnet18, norm: group}}
+- {model: {name: resnet18, width: 1}}
+- {model: {name: resnet18, width: 8}}
+- {model: {name: transformer}}
+- {model: {name: transformer, width: 1}}
+- {model: {name: transformer, width: 8}}
+- {model: {depth: 1, name: transformer}}
+- {model: {depth: 8, name: transformer}}
+- {model: {heads: 1, name: transformer}}
+- {model: {heads: 8, name: transformer}}
+- {model: {name: transformer, tied: true}}
+- {model: {name: transformer, tied: false}}
+- {model: {name: lstm}}
+- {model: {embedding: 1, name: lstm}}
+- {model: {embedding: 8, name: lstm}}
+- {model: {name: lstm, width: 1}}
+- {model: {name: lstm, width: 8}}
+- {model: {depth: 1, name: lstm}}
+- {model: {depth: 8, name: lstm}}
+- {model: {name: 'own:thing'}}
+- {training: {}}
+- {training: {epochs: 1}}
+- {training: {epochs: 8}}
+- {training: {steps: 1}}
+- {training: {steps: 8}}
+- {training: {steps: null}}
+- {training: {steps_by: null}}
+- {training: {speeds: null}}
+- {training: {stragglers: 0.5}}
+- {training: {batch_size: 1}}
+- {training: {batch_size: 8}}
+- {training: {batch_size: null}}
+- {training: {drop_last: true}}
+- {training: {drop_last: false}}
+- {training: {optimizer: {name: SGD}}}
+- {training: {optimizer: {lr: 0.5, name: SGD}}}
+- {training: {optimizer: {lr: 2.0, name: SGD}}}
+- {training: {optimizer_rest: null}}
+- {training: {keep_optimizer: true}}
+- {training: {keep_optimizer: false}}
+- {training: {schedule: null}}
+- {training: {clip_norm: 0.5}}
+- {training: {clip_norm: 2.0}}
+- {training: {clip_norm: null}}
+- {training: {loss: auto}}
+- {training: {loss: cross_entropy}}
+- {training: {loss: hinge}}
+- {training: {loss: mse}}
+- {training: {loss: bce}}
+- {training: {executor: auto}}
+- {training: {executor: loop}}
+- {training: {executor: vmap}}
+- {training: {executor: hogwild}}
+- {training: {dtype: float32}}
+- {training: {dtype: bfloat16}}
+- {training: {dtype: float16}}
+- {training: {dtype: null}}
+- {training: {prune: null}}
+- {training: {solver: null}}
+- {training: {accumulate: 1}}
+- {training: {accumulate: 8}}
+- {training: {autocast: bfloat16}}
+- {training: {autocast: null}}
+- {training: {dp: {multiplier: 0.5}}}
+- {training: {dp: {multiplier: 2.0}}}
+- {training: {dp: null}}
+- {training: {balance_classes: true}}
+- {training: {balance_classes: false}}
+- {training: {local: python}}
+- {training: {local: null}}
+- {training: {batches: loader}}
+- {training: {batches: converted}}
+- {training: {batches: null}}
+- {parallel: {}}
+- {parallel: {stages: 1}}
+- {parallel: {stages: 8}}
+- {parallel: {stages: null}}
+- {parallel: {party_ranks: 1}}
+- {parallel: {party_ranks: 8}}
+- {parallel: {devices: null}}
+- {parallel: {shards: 1}}
+- {parallel: {shards: 8}}
+- {parallel: {microbatches: 1}}
+- {parallel: {microbatches: 8}}
+- {parallel: {microbatches: null}}
+- {parallel: {schedule: fill_drain}}
+- {parallel: {schedule: 1f1b}}
+- {parallel: {schedule: zero_bubble}}
+- {parallel: {checkpointing: never}}
+- {parallel: {checkpointing: except_last}}
+- {parallel: {checkpointing: always}}
+- {parallel: {balance: time}}
+- {parallel: {balance: parameters}}
+- {parallel: {balance: memory}}
+- {parallel: {balance: layers}}
+- {parallel: {deferred_batchnorm: true}}
+- {parallel: {deferred_batchnorm: false}}
+- {parallel: {trace: true}}
+- {parallel: {trace: false}}
+- {parallel: {trace: null}}
+- {cohort: {name: all}}
+- {cohort: {first: 1, name: all}}
+- {cohort: {first: 8, name: all}}
+- {cohort: {first: null, name: all}}
+- {cohort: {name: all, within: 0.5}}
+- {cohort: {name: all, within: 2.0}}
+- {cohort: {name: all, within: null}}
+- {cohort: {late: drop, name: all}}
+- {cohort: {name: uniform, size: 3}}
+- {cohort: {first: 1, name: uniform, size: 3}}
+- {cohort: {first: null, name: uniform, size: 3}}
+- {cohort: {name: uniform, size: 3, within: 0.5}}
+- {cohort: {name: uniform, size: 3, within: 2.0}}
+- {cohort: {name: uniform, size: 3, within: null}}
+- {cohort: {late: drop, name: uniform, size: 3}}
+- {cohort: {name: uniform, size: 1}}
+- {cohort: {name: uniform, size: 8}}
+- {cohort: {name: weighted, size: 3}}
+- {cohort: {first: 1, name: weighted, size: 3}}
+- {cohort: {first: null, name: weighted, size: 3}}
+- {cohort: {name: weighted, size: 3, within: 0.5}}
+- {cohort: {name: weighted, size: 3, within: 2.0}}
+- {cohort: {name: weighted, size: 3, within: null}}
+- {cohort: {late: drop, name: weighted, size: 3}}
+- {cohort: {name: weighted, size: 1}}
+- {cohort: {name: weighted, size: 8}}
+- {cohort: {name: poisson, rate: 0.5}}
+- {cohort: {name: clustered, size: 3}}
+- {cohort: {first: 1, name: clustered, size: 3}}
+- {cohort: {first: null, name: clustered, size: 3}}
+- {cohort: {name: clustered, size: 3, within: 0.5}}
+- {cohort: {name: clustered, size: 3, within: 2.0}}
+- {cohort: {name: clustered, size: 3, within: null}}
+- {cohort: {late: drop, name: clustered, size: 3}}
+- {cohort: {name: clustered, size: 1}}
+- {cohort: {name: clustered, size: 8}}
+- {cohort: {candidates: 2, name: power_of_choice, size: 1}}
+- {cohort: {candidates: 8, name: power_of_choice, size: 3}}
+- {cohort: {name: norm, size: 3}}
+- {cohort: {first: null, name: norm, size: 3}}
+- {cohort: {name: norm, size: 3, within: null}}
+- {cohort: {late: drop, name: norm, size: 3}}
+- {cohort: {name: norm, size: 1}}
+- {cohort: {name: norm, size: 8}}
+- {cohort: {candidates: 8, name: norm, size: 3}}
+- {cohort: {candidates: null, name: norm, size: 3}}
+- {cohort: {name: ornstein_uhlenbeck, size: 3}}
+- {cohort: {first: null, name: ornstein_uhlenbeck, size: 3}}
+- {cohort: {name: ornstein_uhlenbeck, size: 3, within: null}}
+- {cohort: {late: drop, name: ornstein_uhlenbeck, size: 3}}
+- {cohort: {name: ornstein_uhlenbeck, size: 1}}
+- {cohort: {name: ornstein_uhlenbeck, size: 8}}
+- {cohort: {name: fixed, rounds: [[0, 1]]}}
+- {cohort: {first: 1, name: fixed, rounds: [[0, 1]]}}
+- {cohort: {first: 8, name: fixed, rounds: [[0, 1]]}}
+- {cohort: {first: null, name: fixed, rounds: [[0, 1]]}}
+- {cohort: {name: fixed, rounds: [[0, 1]], within: 0.5}}
+- {cohort: {name: fixed, rounds: [[0, 1]], within: 2.0}}
+- {cohort: {name: fixed, rounds: [[0, 1]], within: null}}
+- {cohort: {late: drop, name: fixed, rounds: [[0, 1]]}}
+- {strategy: {name: fedavg}}
+- {strategy: {name: fedavg, weighting: samples}}
+- {strategy: {name: fedavg, weighting: equal}}
+- {strategy: {name: fedavg, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedavg}}
+- {strategy: {lr: 2.0, name: fedavg}}
+- {strategy: {name: fedavgm}}
+- {strategy: {name: fedavgm, weighting: samples}}
+- {strategy: {name: fedavgm, weighting: equal}}
+- {strategy: {name: fedavgm, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedavgm}}
+- {strategy: {lr: 2.0, name: fedavgm}}
+- {strategy: {momentum: 0.5, name: fedavgm}}
+- {strategy: {name: diloco}}
+- {strategy: {name: diloco, weighting: samples}}
+- {strategy: {name: diloco, weighting: equal}}
+- {strategy: {name: diloco, weighting: tokens}}
+- {strategy: {lr: 0.5, name: diloco}}
+- {strategy: {lr: 2.0, name: diloco}}
+- {strategy: {momentum: 0.5, name: diloco}}
+- {strategy: {name: diloco, nesterov: true}}
+- {strategy: {name: diloco, nesterov: false}}
+- {strategy: {fragments: 1, name: diloco}}
+- {strategy: {name: fedprox}}
+- {strategy: {name: fedprox, weighting: samples}}
+- {strategy: {name: fedprox, weighting: equal}}
+- {strategy: {name: fedprox, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedprox}}
+- {strategy: {lr: 2.0, name: fedprox}}
+- {strategy: {mu: 0.5, name: fedprox}}
+- {strategy: {mu: 2.0, name: fedprox}}
+- {strategy: {name: scaffold}}
+- {strategy: {name: scaffold, weighting: samples}}
+- {strategy: {name: scaffold, weighting: equal}}
+- {strategy: {name: scaffold, weighting: tokens}}
+- {strategy: {lr: 0.5, name: scaffold}}
+- {strategy: {lr: 2.0, name: scaffold}}
+- {strategy: {name: scaffold, option: 1}}
+- {strategy: {name: scaffold, option: 2}}
+- {strategy: {name: scaffold, option: null}}
+- {strategy: {name: fednova}}
+- {strategy: {name: fednova, weighting: samples}}
+- {strategy: {name: fednova, weighting: equal}}
+- {strategy: {name: fednova, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fednova}}
+- {strategy: {lr: 2.0, name: fednova}}
+- {strategy: {momentum: 0.5, name: fednova}}
+- {strategy: {name: feddyn}}
+- {strategy: {name: feddyn, weighting: samples}}
+- {strategy: {name: feddyn, weighting: equal}}
+- {strategy: {name: feddyn, weighting: tokens}}
+- {strategy: {alpha: 0.5, name: feddyn}}
+- {strategy: {alpha: 2.0, name: feddyn}}
+- {strategy: {name: admm}}
+- {strategy: {name: admm, weighting: samples}}
+- {strategy: {name: admm, weighting: equal}}
+- {strategy: {name: admm, weighting: tokens}}
+- {strategy: {name: admm, rho: 0.5}}
+- {strategy: {name: admm, rho: 2.0}}
+- {strategy: {l1: 0.5, name: admm}}
+- {strategy: {l1: 2.0, name: admm}}
+- {strategy: {name: easgd}}
+- {strategy: {name: easgd, weighting: samples}}
+- {strategy: {name: easgd, weighting: equal}}
+- {strategy: {name: easgd, weighting: tokens}}
+- {strategy: {name: easgd, rho: 0.5}}
+- {strategy: {name: ensemble}}
+- {strategy: {name: ensemble, weighting: samples}}
+- {strategy: {name: ensemble, weighting: equal}}
+- {strategy: {name: ensemble, weighting: tokens}}
+- {strategy: {combine: mean, name: ensemble}}
+- {strategy: {combine: vote, name: ensemble}}
+- {strategy: {name: distil}}
+- {strategy: {name: distil, weighting: samples}}
+- {strategy: {name: distil, weighting: equal}}
+- {strategy: {name: distil, weighting: tokens}}
+- {strategy: {lr: 0.5, name: distil}}
+- {strategy: {lr: 2.0, name: distil}}
+- {strategy: {name: distil, steps: 1}}
+- {strategy: {name: distil, steps: 8}}
+- {strategy: {name: distil, temperature: 0.5}}
+- {strategy: {name: distil, temperature: 2.0}}
+- {strategy: {name: distil, shared: null}}
+- {strategy: {name: ditto}}
+- {strategy: {name: ditto, weighting: samples}}
+- {strategy: {name: ditto, weighting: equal}}
+- {strategy: {name: ditto, weighting: tokens}}
+- {strategy: {lr: 0.5, name: ditto}}
+- {strategy: {lr: 2.0, name: ditto}}
+- {strategy: {mu: 0.5, name: ditto}}
+- {strategy: {mu: 2.0, name: ditto}}
+- {strategy: {name: fedsgd}}
+- {strategy: {name: fedsgd, weighting: samples}}
+- {strategy: {name: fedsgd, weighting: equal}}
+- {strategy: {name: fedsgd, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedsgd}}
+- {strategy: {lr: 2.0, name: fedsgd}}
+- {strategy: {momentum: 0.5, name: fedsgd}}
+- {strategy: {name: fedsgd, weight_decay: 0.5}}
+- {strategy: {name: fedsgd, weight_decay: 2.0}}
+- {strategy: {name: fedasync}}
+- {strategy: {name: fedasync, weighting: samples}}
+- {strategy: {name: fedasync, weighting: equal}}
+- {strategy: {name: fedasync, weighting: tokens}}
+- {strategy: {alpha: 0.5, name: fedasync}}
+- {strategy: {name: fedasync, staleness: constant}}
+- {strategy: {name: fedasync, staleness: hinge}}
+- {strategy: {name: fedasync, staleness: polynomial}}
+- {strategy: {name: fedbuff}}
+- {strategy: {name: fedbuff, weighting: samples}}
+- {strategy: {name: fedbuff, weighting: equal}}
+- {strategy: {name: fedbuff, weighting: tokens}}
+- {strategy: {buffer: 1, name: fedbuff}}
+- {strategy: {buffer: 8, name: fedbuff}}
+- {strategy: {lr: 0.5, name: fedbuff}}
+- {strategy: {lr: 2.0, name: fedbuff}}
+- {strategy: {name: fedbuff, staleness: constant}}
+- {strategy: {name: fedbuff, staleness: hinge}}
+- {strategy: {name: fedbuff, staleness: polynomial}}
+- {strategy: {compensate: 0.5, name: fedbuff}}
+- {strategy: {compensate: 2.0, name: fedbuff}}
+- {strategy: {name: fedadagrad}}
+- {strategy: {name: fedadagrad, weighting: samples}}
+- {strategy: {name: fedadagrad, weighting: equal}}
+- {strategy: {name: fedadagrad, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedadagrad}}
+- {strategy: {lr: 2.0, name: fedadagrad}}
+- {strategy: {beta1: 0.5, name: fedadagrad}}
+- {strategy: {name: fedadagrad, tau: 0.5}}
+- {strategy: {name: fedadagrad, tau: 2.0}}
+- {strategy: {name: fedadam}}
+- {strategy: {name: fedadam, weighting: samples}}
+- {strategy: {name: fedadam, weighting: equal}}
+- {strategy: {name: fedadam, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedadam}}
+- {strategy: {lr: 2.0, name: fedadam}}
+- {strategy: {beta1: 0.5, name: fedadam}}
+- {strategy: {name: fedadam, tau: 0.5}}
+- {strategy: {name: fedadam, tau: 2.0}}
+- {strategy: {beta2: 0.5, name: fedadam}}
+- {strategy: {name: fedyogi}}
+- {strategy: {name: fedyogi, weighting: samples}}
+- {strategy: {name: fedyogi, weighting: equal}}
+- {strategy: {name: fedyogi, weighting: tokens}}
+- {strategy: {lr: 0.5, name: fedyogi}}
+- {strategy: {lr: 2.0, name: fedyogi}}
+- {strategy: {beta1: 0.5, name: fedyogi}}
+- {strategy: {name: fedyogi, tau: 0.5}}
+- {strategy: {name: fedyogi, tau: 2.0}}
+- {strategy: {beta2: 0.5, name: fedyogi}}
+- {exchange: {topology: ring}, strategy: {name: dpsgd}}
+- {exchange: {topology: ring}, strategy: {name: dpsgd, overlap: true}}
+- {exchange: {topology: ring}, strategy: {name: dpsgd, overlap: false}}
+- {exchange: {topology: ring}, strategy: {name: sgp}}
+- {exchange: {topology: ring}, strategy: {name: d2}}
+- {exchange: {topology: ring}, strategy: {name: gradient_tracking}}
+- {exchange: {topology: ring}, strategy: {name: quasi_global}}
+- {exchange: {topology: ring}, strategy: {momentum: 0.5, name: quasi_global}}
+- {exchange: {topology: ring}, strategy: {decay: 0.5, name: quasi_global}}
+- {exchange: {topology: ring}, strategy: {name: noloco}}
+- {exchange: {topology: ring}, strategy: {lr: 0.5, name: noloco}}
+- {exchange: {topology: ring}, strategy: {lr: 2.0, name: noloco}}
+- {exchange: {topology: ring}, strategy: {momentum: 0.5, name: noloco}}
+- {exchange: {topology: ring}, strategy: {name: noloco, pull: 0.5}}
+- {exchange: {topology: ring}, strategy: {name: noloco, pull: 2.0}}
+- {exchange: {topology: ring}, strategy: {name: adpsgd}}
+- {strategy: {name: 'own:thing'}}
+- {exchange: {}}
+- {exchange: {aggregator: {name: mean}}}
+- {exchange: {aggregator: {name: median}}}
+- {exchange: {aggregator: {bucket: 1, name: median}}}
+- {exchange: {aggregator: {bucket: 8, name: median}}}
+- {exchange: {aggregator: {name: trimmed_mean}}}
+- {exchange: {aggregator: {bucket: 1, name: trimmed_mean}}}
+- {exchange: {aggregator: {bucket: 8, name: trimmed_mean}}}
+- {exchange: {aggregator: {name: geometric_median}}}
+- {exchange: {aggregator: {bucket: 1, name: geometric_median}}}
+- {exchange: {aggregator: {bucket: 8, name: geometric_median}}}
+- {exchange: {aggregator: {name: krum}}}
+- {exchange: {aggregator: {bucket: 1, name: krum}}}
+- {exchange: {aggregator: {attackers: 1, name: krum}}}
+- {exchange: {aggregator: {name: multi_krum}}}
+- {exchange: {aggregator: {bucket: 1, name: multi_krum}}}
+- {exchange: {aggregator: {attackers: 1, name: multi_krum}}}
+- {exchange: {aggregator: {name: norm_bound}}}
+- {exchange: {aggregator: {bucket: 1, name: norm_bound}}}
+- {exchange: {aggregator: {bucket: 8, name: norm_bound}}}
+- {exchange: {aggregator: {name: norm_bound, norm: 0.5}}}
+- {exchange: {aggregator: {name: norm_bound, norm: 2.0}}}
+- {exchange: {aggregator: {name: norm_bound, norm: null}}}
+- {exchange: {aggregator: {name: centred_clipping}}}
+- {exchange: {aggregator: {bucket: 1, name: centred_clipping}}}
+- {exchange: {aggregator: {bucket: 8, name: centred_clipping}}}
+- {exchange: {aggregator: {name: centred_clipping, radius: 0.5}}}
+- {exchange: {aggregator: {name: centred_clipping, radius: 2.0}}}
+- {exchange: {aggregator: {name: centred_clipping, steps: 1}}}
+- {exchange: {aggregator: {name: centred_clipping, steps: 8}}}
+- {exchange: {aggregator: {name: 'own:thing'}}}
+- {exchange: {codec: {name: fourbit}}}
+- {exchange: {codec: {name: identity}}}
+- {exchange: {codec: {name: fp16}}}
+- {exchange: {codec: {name: bf16}}}
+- {exchange: {codec: {name: topk}}}
+- {exchange: {codec: {name: topk, ratio: 0.5}}}
+- {exchange: {codec: {k: 1, name: topk}}}
+- {exchange: {codec: {k: 8, name: topk}}}
+- {exchange: {codec: {k: null, name: topk}}}
+- {exchange: {codec: {name: topk, segments: true}}}
+- {exchange: {codec: {name: topk, segments: false}}}
+- {exchange: {codec: {name: topk, schedule: {}}}}
+- {exchange: {codec: {name: topk, schedule: {rounds: 1}}}}
+- {exchange: {codec: {name: topk, schedule: {rounds: 8}}}}
+- {exchange: {codec: {name: topk, schedule: {start: 0.5}}}}
+- {exchange: {codec: {name: topk, schedule: null}}}
+- {exchange: {codec: {name: topk, personal: true}}}
+- {exchange: {codec: {name: topk, personal: false}}}
+- {exchange: {codec: {name: randomk}}}
+- {exchange: {codec: {name: randomk, ratio: 0.5}}}
+- {exchange: {codec: {k: 1, name: randomk}}}
+- {exchange: {codec: {k: 8, name: randomk}}}
+- {exchange: {codec: {k: null, name: randomk}}}
+- {exchange: {codec: {name: randomk, unbiased: true}}}
+- {exchange: {codec: {name: randomk, unbiased: false}}}
+- {exchange: {codec: {eps: 2, name: threshold}}}
+- {exchange: {codec: {eps: 0.5, name: threshold}}}
+- {exchange: {codec: {eps: 2.0, name: threshold}}}
+- {exchange: {codec: {eps: 2, name: threshold, personal: true}}}
+- {exchange: {codec: {eps: 2, name: threshold, personal: false}}}
+- {exchange: {codec: {name: onebit}}}
+- {exchange: {codec: {name: onebit, segments: true}}}
+- {exchange: {codec: {name: onebit, segments: false}}}
+- {exchange: {codec: {block: 1, name: onebit}}}
+- {exchange: {codec: {block: 8, name: onebit}}}
+- {exchange: {codec: {block: null, name: onebit}}}
+- {exchange: {codec: {block: auto, name: onebit}}}
+- {exchange: {codec: {name: signsgd}}}
+- {exchange: {codec: {name: signsgd, scale: 0.5}}}
+- {exchange: {codec: {name: signsgd, scale: 2.0}}}
+- {exchange: {codec: {name: qsgd}}}
+- {exchange: {codec: {name: qsgd, width: 8}}}
+- {exchange: {codec: {block: 8, name: qsgd}}}
+- {exchange: {codec: {name: qsgd, rounding: stochastic}}}
+- {exchange: {codec: {name: qsgd, rounding: nearest}}}
+- {exchange: {codec: {name: qsgd, rounding: adaptive}}}
+- {exchange: {codec: {name: ternary}}}
+- {exchange: {codec: {name: ternary, ratio: 0.5}}}
+- {exchange: {codec: {k: 1, name: ternary}}}
+- {exchange: {codec: {k: 8, name: ternary}}}
+- {exchange: {codec: {k: null, name: ternary}}}
+- {exchange: {codec: {name: ternary, schedule: {}}}}
+- {exchange: {codec: {name: ternary, schedule: {rounds: 1}}}}
+- {exchange: {codec: {name: ternary, schedule: {rounds: 8}}}}
+- {exchange: {codec: {name: ternary, schedule: {start: 0.5}}}}
+- {exchange: {codec: {name: ternary, schedule: null}}}
+- {exchange: {codec: {name: ternary, personal: true}}}
+- {exchange: {codec: {name: ternary, personal: false}}}
+- {exchange: {codec: {name: lowrank}}}
+- {exchange: {codec: {name: lowrank, rank: 1}}}
+- {exchange: {codec: {name: lowrank, rank: 8}}}
+- {exchange: {codec: {name: chain}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, ratio: 0.5}}}}
+- {exchange: {codec: {name: chain, sparsifier: {k: 1, name: topk}}}}
+- {exchange: {codec: {name: chain, sparsifier: {k: 8, name: topk}}}}
+- {exchange: {codec: {name: chain, sparsifier: {k: null, name: topk}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, segments: true}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, segments: false}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, schedule: {}}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, schedule: {rounds: 1}}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, schedule: {rounds: 8}}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, schedule: {start: 0.5}}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, schedule: null}}}}
+- {exchange: {codec: {name: chain, sparsifier: {name: topk, personal: false}}}}
+- {exchange: {codec: {name: chain, sparsifier: {eps: 2, name: threshold}}}}
+- {exchange: {codec: {name: chain, sparsifier: {eps: 0.5, name: threshold}}}}
+- {exchange: {codec: {name: chain, sparsifier: {eps: 2.0, name: threshold}}}}
+- {exchange: {codec: {name: chain, sparsifier: {eps: 2, name: threshold, personal: false}}}}
+- {exchange: {codec: {name: chain, values: {name: fp16}}}}
+- {exchange: {codec: {name: chain, values: {name: bf16}}}}
+- {exchange: {codec: {name: chain, values: {name: onebit}}}}
+- {exchange: {codec: {name: chain, values: {name: onebit, segments: false}}}}
+- {exchange: {codec: {name: chain, values: {block: 1, name: onebit}}}}
+- {exchange: {codec: {name: chain, values: {block: 8, name: onebit}}}}
+- {exchange: {codec: {name: chain, values: {block: null, name: onebit}}}}
+- {exchange: {codec: {name: chain, values: {name: signsgd}}}}
+- {exchange: {codec: {name: chain, values: {name: signsgd, scale: 0.5}}}}
+- {exchange: {codec: {name: chain, values: {name: signsgd, scale: 2.0}}}}
+- {exchange: {codec: {name: chain, values: {name: qsgd}}}}
+- {exchange: {codec: {name: chain, values: {name: qsgd, width: 8}}}}
+- {exchange: {codec: {name: chain, values: {block: 8, name: qsgd}}}}
+- {exchange: {codec: {name: chain, values: {name: qsgd, rounding: stochastic}}}}
+- {exchange: {codec: {name: chain, values: {name: qsgd, rounding: nearest}}}}
+- {exchange: {codec: {name: chain, values: {name: qsgd, rounding: adaptive}}}}
+- {exchange: {codec: {name: chain, values: {name: fourbit}}}}
+- {exchange: {codec: {name: chain, personal: true}}}
+- {exchange: {codec: {name: chain, personal: false}}}
+- {exchange: {codec: {name: chunks}}}
+- {exchange: {codec: {keep: 8, name: chunks}}}
+- {exchange: {codec: {bits: 1, name: chunks}}}
+- {exchange: {codec: {bits: 8, name: chunks}}}
+- {exchange: {codec: {name: chunks, personal: true}}}
+- {exchange: {codec: {name: chunks, personal: false}}}
+- {exchange: {codec: {name: qtopk}}}
+- {exchange: {codec: {keep: 8, name: qtopk}}}
+- {exchange: {codec: {bits: 1, name: qtopk}}}
+- {exchange: {codec: {bits: 8, name: qtopk}}}
+- {exchange: {codec: {name: qtopk, personal: true}}}
+- {exchange: {codec: {name: qtopk, personal: false}}}
+- {exchange: {codec: {name: auto}}}
+- {exchange: {codec: {name: 'own:thing'}}}
+- {exchange: {exact: null}}
+- {exchange: {error_feedback: {enabled: false}}}
+- {exchange: {error_feedback: {enabled: null}}}
+- {exchange: {collective: auto}}
+- {exchange: {collective: dense}}
+- {exchange: {collective: allgather}}
+- {exchange: {dense: {}}}
+- {exchange: {dense: {algorithm: auto}}}
+- {exchange: {dense: {algorithm: mpi}}}
+- {exchange: {dense: {algorithm: ring}}}
+- {exchange: {dense: {algorithm: doubling}}}
+- {exchange: {dense: {algorithm: twolevel}}}
+- {exchange: {sparse: {}}}
+- {exchange: {sparse: {scheme: auto}}}
+- {exchange: {sparse: {scheme: exact}}}
+- {exchange: {sparse: {scheme: gather}}}
+- {exchange: {sparse: {scheme: doubling}}}
+- {exchange: {sparse: {scheme: split}}}
+- {exchange: {sparse: {scheme: regions}}}
+- {exchange: {sparse: {global_k: true}}}
+- {exchange: {sparse: {global_k: false}}}
+- {exchange: {sparse: {refresh: 1}}}
+- {exchange: {sparse: {refresh: 8}}}
+- {exchange: {levels: 1}}
+- {exchange: {delay_compensation: false}}
+- {exchange: {delay_compensation: null}}
+- {exchange: {overlap: true}}
+- {exchange: {overlap: false}}
+- {exchange: {topology: {name: ring}}}
+- {exchange: {topology: {name: directed_ring}}}
+- {exchange: {topology: {name: star}}}
+- {exchange: {topology: {name: complete}}}
+- {exchange: {topology: {name: hypercube}}}
+- {exchange: {topology: {name: exponential}}}
+- {exchange: {topology: {name: one_peer_exponential}}}
+- {exchange: {topology: {name: one_peer_hypercube}}}
+- {exchange: {topology: {name: base}}}
+- {exchange: {topology: {degree: 1, name: base}}}
+- {exchange: {topology: {degree: 8, name: base}}}
+- {exchange: {topology: {name: random_matching}}}
+- {exchange: {topology: {name: grid}}}
+- {exchange: {topology: {name: grid, rows: 1}}}
+- {exchange: {topology: {name: grid, rows: 8}}}
+- {exchange: {topology: {name: grid, rows: null}}}
+- {exchange: {topology: {name: torus}}}
+- {exchange: {topology: {name: torus, rows: 1}}}
+- {exchange: {topology: {name: torus, rows: 8}}}
+- {exchange: {topology: {name: torus, rows: null}}}
+- {exchange: {topology: {name: random_regular}}}
+- {exchange: {topology: {degree: 1, name: random_regular}}}
+- {exchange: {topology: {degree: 8, name: random_regular}}}
+- {exchange: {topology: {name: erdos_renyi}}}
+- {exchange: {topology: {name: erdos_renyi, p: 0.5}}}
+- {exchange: {topology: {name: erdos_renyi, p: null}}}
+- {exchange: {topology: {name: small_world}}}
+- {exchange: {topology: {degree: 1, name: small_world}}}
+- {exchange: {topology: {degree: 8, name: small_world}}}
+- {exchange: {topology: {name: small_world, p: 0.5}}}
+- {exchange: {topology: {name: expander}}}
+- {exchange: {topology: {degree: 1, name: expander}}}
+- {exchange: {topology: {degree: 8, name: expander}}}
+- {exchange: {topology: {name: hierarchical}}}
+- {exchange: {topology: {group: machine, name: hierarchical}}}
+- {exchange: {topology: {group: rank, name: hierarchical}}}
+- {exchange: {topology: {between: ring, name: hierarchical}}}
+- {exchange: {topology: {between: complete, name: hierarchical}}}
+- {exchange: {topology: {between: exponential, name: hierarchical}}}
+- {exchange: {topology: {between: one_peer_exponential, name: hierarchical}}}
+- {exchange: {topology: {name: file, path: file}}}
+- {exchange: {topology: {directed: true, name: file, path: file}}}
+- {exchange: {topology: {directed: false, name: file, path: file}}}
+- {exchange: {topology: {directed: null, name: file, path: file}}}
+- {exchange: {topology: {name: 'own:thing'}}}
+- {exchange: {topology: null}}
+- {exchange: {gossip: {}}}
+- {exchange: {gossip: {method: auto}}}
+- {exchange: {gossip: {method: dense}, topology: ring}}
+- {exchange: {gossip: {step: codec}, topology: ring}}
+- {exchange: {gossip: {step: null}}}
+- {exchange: {gossip: {weights: auto}}}
+- {exchange: {gossip: {weights: metropolis}, topology: ring}}
+- {exchange: {gossip: {weights: uniform}, topology: ring}}
+- {exchange: {gossip: {radius: 0.5}, topology: ring}}
+- {exchange: {gossip: {radius: 2.0}, topology: ring}}
+- {exchange: {gossip: {radius: null}}}
+- {exchange: {secure: {}}}
+- {exchange: {secure: {bits: 4}}}
+- {exchange: {secure: {bits: 8}}}
+- {exchange: {secure: {bits: 32}}}
+- {exchange: {secure: {elements: random}}}
+- {exchange: {secure: {elements: norms}}}
+- {exchange: {secure: {by: masks}}}
+- {exchange: {secure: {by: paillier}}}
+- {exchange: {secure: {by: ckks}}}
+- {exchange: {secure: null}}
+- {privacy: {}}
+- {privacy: {epsilon: null}}
+- {privacy: {delta: 0.5}}
+- {pace: {name: synchronous}}
+- {pace: {name: ssp}}
+- {pace: {name: ssp, push: 1}}
+- {pace: {name: ssp, push: 8}}
+- {pace: {name: ssp, pull: 1}}
+- {pace: {name: ssp, pull: 8}}
+- {pace: {bound: 1, name: ssp}}
+- {pace: {bound: 8, name: ssp}}
+- {pace: null}
+- {simulate: {}}
+- {simulate: {law: constant}}
+- {simulate: {law: exponential}}
+- {simulate: {law: lognormal}}
+- {simulate: {spread: 0.5}}
+- {simulate: {spread: 2.0}}
+- {simulate: {trace: null}}
+- {simulate: {attack: {name: label_flip}}}
+- {simulate: {attack: {name: nan}}}
+- {simulate: {attack: null}}
+- {simulate: null}
+- {student: {model: {name: logistic}}}
+- {student: {model: {name: mlp}}}
+- {student: {model: {name: cnn}}}
+- {student: {model: {kernel: 1, name: cnn}}}
+- {student: {model: {kernel: 8, name: cnn}}}
+- {student: {model: {name: cnn, padding: 1}}}
+- {student: {model: {name: cnn, padding: 8}}}
+- {student: {model: {hidden: 1, name: cnn}}}
+- {student: {model: {hidden: 8, name: cnn}}}
+- {student: {model: {dropout: 0.5, name: cnn}}}
+- {student: {model: {name: lenet}}}
+- {student: {model: {kernel: 1, name: lenet}}}
+- {student: {model: {kernel: 8, name: lenet}}}
+- {student: {model: {name: lenet, padding: 1}}}
+- {student: {model: {name: lenet, padding: 8}}}
+- {student: {model: {name: resnet18}}}
+- {student: {model: {name: resnet18, norm: batch}}}
+- {student: {model: {name: resnet18, norm: group}}}
+- {student: {model: {name: resnet18, width: 1}}}
+- {student: {model: {name: resnet18, width: 8}}}
+- {student: {model: {name: transformer}}}
+- {student: {model: {name: transformer, width: 1}}}
+- {student: {model: {name: transformer, width: 8}}}
+- {student: {model: {depth: 1, name: transformer}}}
+- {student: {model: {depth: 8, name: transformer}}}
+- {student: {model: {heads: 1, name: transformer}}}
+- {student: {model: {heads: 8, name: transformer}}}
+- {student: {model: {name: transformer, tied: true}}}
+- {student: {model: {name: transformer, tied: false}}}
+- {student: {model: {name: lstm}}}
+- {student: {model: {embedding: 1, name: lstm}}}
+- {student: {model: {embedding: 8, name: lstm}}}
+- {student: {model: {name: lstm, width: 1}}}
+- {student: {model: {name: lstm, width: 8}}}
+- {student: {model: {depth: 1, name: lstm}}}
+- {student: {model: {depth: 8, name: lstm}}}
+- {student: {model: {name: towers}}}
+- {student: {model: {name: towers, width: 1}}}
+- {student: {model: {name: towers, width: 8}}}
+- {student: {model: {name: 'own:thing'}}}
+- {student: null}
+- {evaluate: {}}
+- {evaluate: {every: 1}}
+- {evaluate: {every: 8}}
+- {evaluate: {every: null}}
+- {evaluate: {parties: true}}
+- {evaluate: {parties: false}}
+- {evaluate: {holdout: 0.5}}
+- {evaluate: {holdout: null}}
+- {evaluate: {monitor: null}}
+- {evaluate: {mode: max}}
+- {evaluate: {mode: min}}
+- {evaluate: {mode: null}}
+- {evaluate: {samples: 1}}
+- {evaluate: {samples: 8}}
+- {evaluate: {samples: all}}
+- {evaluate: {samples: null}}
+- {evaluate: {estimate: true}}
+- {evaluate: {estimate: false}}
+- {evaluate: {estimate: null}}
+- {evaluate: {codec_noise: true}}
+- {evaluate: {codec_noise: false}}
+- {evaluate: {function: python}}
+- {evaluate: {function: null}}
+- {evaluate: {batch_size: 1}}
+- {evaluate: {batch_size: 8}}
+- {evaluate: {batch_size: null}}
+- {checkpoint: {}}
+- {checkpoint: {every: 1}}
+- {checkpoint: {every: 8}}
+- {checkpoint: {every: null}}
+- {checkpoint: {keep: 1}}
+- {checkpoint: {keep: 8}}
+- {checkpoint: {best: true}}
+- {checkpoint: {best: false}}
+- {checkpoint: {seconds: 0.5}}
+- {checkpoint: {seconds: 2.0}}
+- {checkpoint: {seconds: auto}}
+- {checkpoint: {seconds: null}}
+- {checkpoint: {frozen: true}}
+- {checkpoint: {frozen: false}}
+- {checkpoint: {load_frozen: true}}
+- {checkpoint: {load_frozen: false}}
+- {telemetry: {}}
+- {telemetry: {progress: true}}
+- {telemetry: {progress: false}}
+- {telemetry: {tensorboard: true}}
+- {telemetry: {tensorboard: false}}
+- {telemetry: {tensorboard: null}}
+- {telemetry: {report: true}}
+- {telemetry: {report: false}}
+- {telemetry: {report: null}}
+- {telemetry: {mlflow: true}}
+- {telemetry: {mlflow: false}}
+- {telemetry: {wandb: true}}
+- {telemetry: {wandb: false}}
+- {telemetry: {audit: true}}
+- {telemetry: {audit: false}}
+- {telemetry: {audit: null}}
+- {comm: {}}
+- {comm: {transport: auto}}
+- {comm: {transport: mpi}}
+- {comm: {transport: horovod}}
+- {comm: {transport: torch}}
+- {comm: {threads: 1}}
+- {comm: {threads: 8}}
+- {comm: {threads: null}}
+- {comm: {timeout: 0.5}}
+- {comm: {timeout: 2.0}}
+- {comm: {timeout: null}}
+- {comm: {servers: 1}}
+- {comm: {servers: 8}}
+- {comm: {balance: true}}
+- {comm: {balance: false}}
+- {comm: {move_parties: true}}
+- {comm: {move_parties: false}}
+- {comm: {move_parties: null}}
+- {comm: {key: null}}
+- {comm: {interface: null}}
+- {elastic: {}}
+- {elastic: {enabled: true}}
+- {elastic: {enabled: false}}
+- {elastic: {silence: 0.5}}
+- {elastic: {silence: 2.0}}
+- {elastic: {wait: 0.5}}
+- {elastic: {wait: 2.0}}
+- {elastic: {round_timeout: 0.5}}
+- {elastic: {round_timeout: 2.0}}
+- {elastic: {min_ranks: 1}}
+- {elastic: {min_ranks: 8}}
+- {elastic: {replicas: 1}}
+- {elastic: {replicas: 8}}
+- {elastic: {residuals: drop}}
+- {elastic: {residuals: replicate}}
+- {deterministic: true}
+- {deterministic: false}
+- {trace: true}
+- {trace: false}
