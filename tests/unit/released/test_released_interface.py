@@ -136,7 +136,7 @@ FOUR_BITS = {"name": "qsgd", "width": 4, "block": 512, "rounding": "nearest"}
 
 def lost(given: Any, kept: Any, path: str = "") -> Iterator[str]:
     """The settings of `given` that are not, or not the same, in `kept`."""
-    if given == {"name": "fourbit"}:
+    if given in ("fourbit", {"name": "fourbit"}):
         given = FOUR_BITS
     if isinstance(given, dict) and isinstance(kept, dict):
         for key, value in given.items():
