@@ -11,6 +11,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from hpc_fl.comm.launch.one_host import confine_to_host
+
 if TYPE_CHECKING:
     from hpc_fl import ddp
     from hpc_fl.config import Config, load_config, make_config
@@ -39,6 +41,9 @@ __version__: Final = "0.10.0"
 # cores many times over. This value is about 10 us. OpenMP reads it when torch is imported.
 if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & os.environ.keys():
     os.environ["GOMP_SPINCOUNT"] = "1000"
+
+# MPI reads these settings when it starts, which a script may do by importing mpi4py itself.
+confine_to_host()
 
 # A batch job starts its script with SIGUSR1 ignored, but a container's runtime may have reset that.
 # By default that signal would kill the process. The variable is set only in the jobs of hpc-fl submit.

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib.util import find_spec
 from itertools import product
@@ -18,6 +19,7 @@ from hpc_fl.comm.launch.mpirun import (
     open_mpi_major,
     ulfm_obstacle,
 )
+from hpc_fl.comm.launch.one_host import without_network
 from hpc_fl.comm.launchers import launched, started_by
 from hpc_fl.comm.mpi.library import hidden_mpi_warning, host_copy_warning, initialise
 from hpc_fl.core.telemetry.units import terminal
@@ -57,7 +59,8 @@ class Finding:
 
 def _mpi() -> Iterator[Finding]:
     try:
-        initialise()
+        with without_network() if launched() is None else nullcontext():
+            initialise()
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
         yield Finding(

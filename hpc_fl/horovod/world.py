@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.comm import exits, runtime
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.launch.one_host import without_network
 from hpc_fl.comm.launchers import connectable_launch
 from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.mpi import library
@@ -283,7 +284,9 @@ def begin(
 def _start(ranks: "Sequence[int] | runtime.Communicator | None", timeout: float | None) -> Transport:
     """Start a transport over ``init``'s ``comm``. Only the ranks in it call this."""
     if (mpi4py := sys.modules.get("mpi4py")) and not mpi4py.rc.initialize and runtime.launched() is None:
-        library.world_size()  # A single process needs no MPI, but its script relies on Horovod to start it.
+        # A single process needs no MPI, but its script relies on Horovod to start it.
+        with without_network():
+            library.world_size()
     if not isinstance(ranks, Sequence):
         return runtime.start(ranks, timeout)
     if not ranks:

@@ -1,7 +1,5 @@
 """The schemes of ``hpc-fl bench collectives`` with their targets, and other libraries' allreduces."""
 
-import os
-import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -9,11 +7,10 @@ from importlib.util import find_spec
 from math import prod
 from typing import Any, Final, TypeAlias
 
-import numpy as np
 from torch import Tensor, distributed
 
 from hpc_fl.bench.collectives.floors import floor_of
-from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd
+from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd, shared_store
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.transport import Transport
@@ -207,16 +204,8 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
 @contextmanager
 def gloo_group(transport: Transport, *_: object) -> Iterator[Call]:
     """Open a gloo process group over TCP, and yield ``torch.distributed.all_reduce``."""
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    address = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    port = np.zeros(1, np.int64)
-    if transport.rank == 0:
-        with socket.create_server((address, 0)) as probe:  # a port that is free now
-            port[0] = probe.getsockname()[1]
-    transport.broadcast(port)
-    distributed.init_process_group(
-        "gloo", init_method=f"tcp://{address}:{port[0]}", rank=transport.rank, world_size=transport.size
-    )
+    store = shared_store(transport)
+    distributed.init_process_group("gloo", store=store, rank=transport.rank, world_size=transport.size)
     yield distributed.all_reduce
     distributed.destroy_process_group()
 

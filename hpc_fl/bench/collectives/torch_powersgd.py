@@ -117,7 +117,12 @@ def _seconds(call: Callable[[Tensor], object], shapes: Sequence[tuple[int, ...]]
 
 
 def _private_group(transport: Transport) -> Any:
-    """Return a gloo group that ``torch.distributed`` does not register. Its store listens on one address."""
+    """Return a gloo group that ``torch.distributed`` does not register."""
+    return distributed.ProcessGroupGloo(shared_store(transport), transport.rank, transport.size, _TIMEOUT)
+
+
+def shared_store(transport: Transport) -> TCPStore:
+    """Return a store for a gloo group, which listens on one address. Every rank must call this."""
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     address = os.environ.get("MASTER_ADDR", "127.0.0.1")
     port = np.zeros(1, np.int64)
@@ -127,7 +132,6 @@ def _private_group(transport: Transport) -> Any:
         port[0] = server.getsockname()[1]
         listener = server.detach()  # The store takes over the socket, which keeps the port reserved.
     transport.broadcast(port)
-    store = TCPStore(
+    return TCPStore(
         address, int(port[0]), transport.size, transport.rank == 0, _TIMEOUT, master_listen_fd=listener
     )
-    return distributed.ProcessGroupGloo(store, transport.rank, transport.size, _TIMEOUT)

@@ -13,12 +13,15 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch._C._distributed_c10d import TCPStore
 from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile
 
 from hpc_fl import models
 from hpc_fl.bench.processes import worker
 from hpc_fl.bench.record import interleave, timed
+from hpc_fl.comm.torch.addresses import LOOPBACK
+from hpc_fl.comm.torch.rendezvous import serve_store
 from hpc_fl.parallel import split
 
 _WIDTH: Final = 256
@@ -85,9 +88,8 @@ def torch_step_seconds(stages: int, microbatches: int, depth: int, batch: int, t
     torch.manual_seed(0)
     torch.set_num_threads(1)
     rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
-    store = distributed.TCPStore(  # type: ignore[attr-defined]
-        "127.0.0.1", _PORT, stages, is_master=rank == 0
-    )
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    store = serve_store(LOOPBACK, _PORT) if rank == 0 else TCPStore(LOOPBACK, _PORT)
     distributed.init_process_group("gloo", store=store, rank=rank, world_size=stages)
 
     layers = make_layers(depth)

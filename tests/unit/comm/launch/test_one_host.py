@@ -1,0 +1,80 @@
+"""The ranks of a job on one host listen on loopback at most, unless the user has chosen MPI's transports."""
+
+import os
+import sys
+
+import pytest
+from support.jobs import mpirun, run
+
+from hpc_fl.comm.launch.one_host import confine_to_host, without_network
+
+OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
+MPICH = {"PMI_SIZE": "2", "MPI_LOCALNRANKS": "2"}
+COUNT_PORTS = """
+from mpi4py import MPI
+from hpc_fl.comm.torch.addresses import is_loopback, listening_sockets
+
+MPI.COMM_WORLD.Barrier()
+print("open ports:", sum(not is_loopback(address) for address, _ in listening_sockets()))
+"""
+
+
+@pytest.fixture
+def variables(tmp_path, monkeypatch):
+    """An empty environment, and an empty home folder."""
+    environment = {"HOME": str(tmp_path)}
+    monkeypatch.setattr(os, "environ", environment)
+    return environment
+
+
+@pytest.mark.parametrize(
+    ("launch", "is_confined"),
+    [
+        (OPEN_MPI, True),
+        (MPICH, True),
+        (OPEN_MPI | {"OMPI_COMM_WORLD_SIZE": "4"}, False),
+        (MPICH | {"PMI_SIZE": "4"}, False),
+        ({"PMI_SIZE": "2"}, False),
+        ({"PMIX_RANK": "0"}, False),
+        ({}, False),
+    ],
+)
+def test_only_a_job_that_is_known_to_have_one_host_is_confined(launch, is_confined, variables):
+    variables.update(launch)
+    confine_to_host()
+    assert ("OMPI_MCA_btl" in variables) == ("UCX_TLS" in variables) == is_confined
+
+
+def test_the_users_variables_stay(variables):
+    chosen = {"OMPI_MCA_btl": "tcp,self", "UCX_TLS": "tcp", "FI_TCP_IFACE": "eth0"}
+    variables.update(OPEN_MPI | chosen)
+    confine_to_host()
+    assert variables.items() >= chosen.items()
+
+
+def test_the_users_parameter_file_stays_in_force(variables, tmp_path):
+    (tmp_path / ".openmpi").mkdir()
+    (tmp_path / ".openmpi" / "mca-params.conf").write_text("btl = tcp,self\n")
+    variables.update(OPEN_MPI)
+    confine_to_host()
+    assert "OMPI_MCA_btl" not in variables
+
+
+def test_a_process_without_a_launcher_passes_no_setting_on(variables):
+    with without_network():
+        assert "OMPI_MCA_btl" in variables
+    assert "OMPI_MCA_btl" not in variables
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("mpi")
+def test_ranks_of_mpirun_have_no_open_port():
+    code, output = mpirun(2, "-c", f"import hpc_fl{COUNT_PORTS}")
+    assert (code, output.count("open ports: 0")) == (0, 2), output
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("mpi")
+def test_a_script_of_hpc_fl_run_has_no_open_port_although_it_starts_mpi_first():
+    code, output = run([sys.executable, "-m", "hpc_fl", "run", "-n", "2", sys.executable, "-c", COUNT_PORTS])
+    assert (code, output.count("open ports: 0")) == (0, 2), output
