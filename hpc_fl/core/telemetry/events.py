@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, runtime_checkable
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +121,14 @@ class Sink(Protocol):
         """Write what is still pending and release files and threads."""
 
 
+@runtime_checkable
+class WatchesCrashes(Protocol):
+    """A sink that records whether the run has ended with an exception."""
+
+    def crashed(self) -> None:
+        """Note the exception. This is called before the sink is closed."""
+
+
 class Recorder:
     """Hands each event to every sink, in the order given. Every rank makes one, only rank 0 with sinks.
 
@@ -146,6 +154,9 @@ class Recorder:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        for sink in self._sinks:
+            if error is not None and isinstance(sink, WatchesCrashes):
+                sink.crashed()
         try:
             self.close()
         except Exception as failure:

@@ -64,14 +64,28 @@ def scalars(metrics: Mapping[str, Any]) -> dict[str, float]:
 
     Bytes are summed over ranks, lists of parties become their lengths, and "round" and "time" are omitted.
     """
-    by_tag: dict[str, float] = {}
+    record: dict[str, Any] = {}
     for key, value in metrics.items():
         if key in ("cohort", "counted", "left_out"):
-            by_tag[f"{key}_size"] = len(value)
+            record[f"{key}_size"] = len(value)
         elif key == "bytes_sent":
-            by_tag |= {f"bytes_sent/{kind}": float(sum(sent)) for kind, sent in value.items()}
-        elif isinstance(value, Mapping):
-            by_tag |= {f"{key}/{name}": number for name, number in scalars(value).items()}
-        elif isinstance(value, (int, float)) and key not in ("round", "time"):
-            by_tag[key] = float(value)
+            record[key] = {kind: sum(sent) for kind, sent in value.items()}
+        elif key not in ("round", "time"):
+            record[key] = value
+    return _flattened(record)
+
+
+def _flattened(tree: Mapping[Any, Any]) -> dict[str, float]:
+    """Return the numbers of nested mappings, whose keys may be the user's names of groups and metrics."""
+    names = set(map(str, tree))
+    by_tag: dict[str, float] = {}
+    for key, value in tree.items():
+        name = str(key)
+        # Beside "a", the name "a/b" could be taken for an entry of "a".
+        if any(name[:end] in names for end, letter in enumerate(name) if letter == "/"):
+            name = name.replace("/", "%2F")
+        if isinstance(value, Mapping):
+            by_tag |= {f"{name}/{tag}": number for tag, number in _flattened(value).items()}
+        elif isinstance(value, (int, float)):
+            by_tag[name] = float(value)
     return by_tag

@@ -4,18 +4,25 @@ The trackers read their server address and login from their own environment vari
 continues its tracker run. If a tracker fails, training continues without it.
 """
 
+import hashlib
 import logging
+import re
+import sys
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from hpc_fl.core.telemetry.background import BackgroundSink, Timed
-from hpc_fl.core.telemetry.events import RunStarted
+from hpc_fl.core.telemetry.events import Event, RunFinished, RunStarted
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.core.telemetry.tensorboard import scalars
 from hpc_fl.errors import HpcFlError
+
+_MLFLOW_NAME_LENGTH: Final = 250
+_FILE_NAME_BYTES: Final = 255
+"""MLflow's file store makes a file or folder of each part of a name."""
 
 
 class _Tracker(BackgroundSink):
@@ -31,6 +38,7 @@ class _Tracker(BackgroundSink):
             )
         super().__init__()
         self._id_file = folder / f"{self.package}.txt"
+        self._has_crashed = False
 
     def failed(self, why: Exception) -> None:
         print_and_log(
@@ -39,27 +47,43 @@ class _Tracker(BackgroundSink):
             f"warning: {self.package} has failed, and gets nothing more of this run: {why}",
         )
 
+    def handle(self, event: Event) -> None:
+        if isinstance(event, RunFinished) and event.reason == "failed":
+            self.crashed()
+        super().handle(event)
+
+    def crashed(self) -> None:
+        """Make the tracker's run end as failed."""
+        self._has_crashed = True
+
     def write(self, events: Iterator[Timed]) -> None:
-        close: Callable[[], object] | None = None
+        has_begun = False
+        is_complete = False
         try:
             for _, event in events:
                 if isinstance(event, RunStarted):
-                    run_id = self._id_file.read_text() if self._id_file.exists() else None
-                    name, close = self.begin(event, run_id)
-                    self._id_file.write_text(name)
+                    stored_id = self._id_file.read_text() if self._id_file.exists() else None
+                    run_id = self.begin(event, stored_id)
+                    has_begun = True
+                    self._id_file.write_text(run_id)
                 else:
                     self.log(scalars(event.metrics), event.round)
+            is_complete = True
         finally:
-            if close is not None:
-                close()
+            if has_begun:
+                self.end(failed=self._has_crashed or not is_complete)
 
     @abstractmethod
-    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
-        """Start a tracker run, or resume ``run_id``. Return its id and a function that ends it."""
+    def begin(self, run: RunStarted, run_id: str | None) -> str:
+        """Start a tracker run, or resume ``run_id``, and return its id."""
 
     @abstractmethod
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
         """Send one round's scalar metrics to the tracker."""
+
+    @abstractmethod
+    def end(self, *, failed: bool) -> None:
+        """End the tracker run, unless the user's script has begun it."""
 
 
 class MLflowSink(_Tracker):
@@ -67,18 +91,47 @@ class MLflowSink(_Tracker):
 
     package = "mlflow"
 
-    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        # Each thread has an active run of its own, so the writer thread would not see the script's.
+        mlflow = sys.modules.get("mlflow")
+        active = mlflow and mlflow.active_run()
+        self._script_run_id = active.info.run_id if active else None
+
+    def begin(self, run: RunStarted, run_id: str | None) -> str:
         import mlflow
 
-        active = mlflow.start_run(run_id=run_id, run_name=None if run_id else run.name)
         if run_id is None:
+            run_id = str(mlflow.start_run(run_name=run.name).info.run_id)
             mlflow.log_params(_run_parameters(run))
-        return active.info.run_id, mlflow.end_run
+        elif run_id != self._script_run_id:
+            mlflow.start_run(run_id=run_id)
+        self._run_id = run_id
+        return run_id
 
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
         import mlflow
 
-        mlflow.log_metrics(dict(numbers), step=round_)
+        metrics = {mlflow_name(tag): number for tag, number in numbers.items()}
+        mlflow.log_metrics(metrics, step=round_, run_id=self._run_id)
+
+    def end(self, *, failed: bool) -> None:
+        import mlflow
+
+        if self._run_id != self._script_run_id:
+            mlflow.end_run("FAILED" if failed else "FINISHED")
+
+
+def mlflow_name(tag: str) -> str:
+    """Return ``tag`` if MLflow accepts it, and otherwise a likeness that ends in a hash of ``tag``."""
+    # MLflow takes a name for a normalised path, whose parts are neither empty nor only dots.
+    parts = [re.sub(r"[^\w.\- :]|^\.{0,2}\Z", "_", part) for part in tag.split("/")]
+    name = "/".join(parts)
+    fits = len(name) <= _MLFLOW_NAME_LENGTH and all(len(part.encode()) <= _FILE_NAME_BYTES for part in parts)
+    if name == tag and fits:
+        return tag
+    suffix = "-" + hashlib.sha256(tag.encode(errors="surrogatepass")).hexdigest()[:8]
+    return name.encode()[: _MLFLOW_NAME_LENGTH - len(suffix)].decode(errors="ignore") + suffix
 
 
 class WandbSink(_Tracker):
@@ -86,16 +139,29 @@ class WandbSink(_Tracker):
 
     package = "wandb"
 
-    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
+    def begin(self, run: RunStarted, run_id: str | None) -> str:
         import wandb
 
-        options: dict[str, Any] = {"id": run_id, "resume": "allow", "dir": str(self._id_file.parent)}
-        options["settings"] = {"login_timeout": self.patience}  # nobody may be there to type a key
-        self._tracked = wandb.init(name=run.name, config=_run_parameters(run), **options)
-        return self._tracked.id, self._tracked.finish
+        self._is_scripts = wandb.run is not None
+        if wandb.run is not None:
+            self._tracked = wandb.run
+        else:
+            options: dict[str, Any] = {"id": run_id, "resume": "allow", "dir": str(self._id_file.parent)}
+            options["settings"] = {"login_timeout": self.patience}  # nobody may be there to type a key
+            self._tracked = wandb.init(name=run.name, config=_run_parameters(run), **options)
+        return str(self._tracked.id)
 
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
-        self._tracked.log(dict(numbers), step=round_)
+        if self._is_scripts:
+            # wandb drops a step below the run's own, which the script or an earlier training has advanced.
+            step = max(round_, self._tracked.step)
+            self._tracked.log({**numbers, "round": round_}, step=step, commit=True)
+        else:
+            self._tracked.log(dict(numbers), step=round_)
+
+    def end(self, *, failed: bool) -> None:
+        if not self._is_scripts:
+            self._tracked.finish(exit_code=1 if failed else 0)
 
 
 def _run_parameters(run: RunStarted) -> dict[str, str | int]:

@@ -1,21 +1,22 @@
 """MLflow and Weights & Biases get each round's numbers; a run goes on without one that fails."""
 
+import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from laws.training_laws import QUIET, run
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.telemetry import read_jsonl, trackers
+from hpc_fl.core.telemetry.events import Recorder, RoundFinished, RunFinished, RunStarted
 from hpc_fl.errors import HpcFlError
 
 
 @pytest.mark.slow
-def test_mlflow_has_one_run_with_every_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    mlflow = pytest.importorskip("mlflow")
-    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
-    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+def test_mlflow_has_one_run_with_every_round(mlflow, tmp_path: Path) -> None:
     telemetry = {**QUIET, "mlflow": True}
     run(solo(), tmp_path / "run", rounds=2, telemetry=telemetry)
     run(solo(), tmp_path / "run", rounds=4, telemetry=telemetry, resume=True)
@@ -29,14 +30,105 @@ def test_mlflow_has_one_run_with_every_round(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-def test_wandb_writes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("wandb")
-    for name, value in (("WANDB_MODE", "offline"), ("WANDB_SILENT", "true")):
-        monkeypatch.setenv(name, value)
+@pytest.mark.usefixtures("wandb")
+def test_wandb_writes_a_run(tmp_path: Path) -> None:
     run(solo(), tmp_path, rounds=2, telemetry={**QUIET, "wandb": True})
     (file,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     assert (tmp_path / "wandb.txt").read_text() in file.name
     assert b"party_accuracy" in file.read_bytes()
+
+
+NAMES = (
+    "St. Mary's", "St. Mary?s", "St. Mary_s", "General (north)", "", ".", "..", "/a", "a/", "a//b", "a",
+    "a/loss", "a/../b", "two\nlines", "\n", "x" * 300, "x" * 301, "\u75c5" * 90, "\ud800",
+    "cohort", "bytes_sent", "time",
+)  # fmt: skip
+STARTED = RunStarted("name", "folder", 1, 2, 10, 1, 1, {})
+
+
+@pytest.fixture
+def mlflow(tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    return pytest.importorskip("mlflow")
+
+
+@pytest.fixture
+def wandb(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_SILENT", "true")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("WANDB_DIR", str(tmp_path))
+    module = pytest.importorskip("wandb")
+    yield module
+    module.teardown()
+
+
+def track(sink, *events, error=None):
+    """Send a run's start and ``events`` to the sink, and end with ``error`` if one is given."""
+    with suppress(MemoryError), Recorder([sink]) as recorder:
+        for event in (STARTED, *events):
+            recorder.emit(event)
+        if error is not None:
+            raise error
+
+
+@pytest.mark.slow
+def test_mlflow_gets_a_number_for_every_name(mlflow, tmp_path):
+    groups = {name: {"loss": float(number)} for number, name in enumerate(NAMES)}
+    metrics = {name: float(len(NAMES) + number) for number, name in enumerate(NAMES)}
+    track(trackers.MLflowSink(tmp_path), RoundFinished(1, 1, {"groups": groups, "metrics": metrics}))
+    logged = mlflow.get_run((tmp_path / "mlflow.txt").read_text()).data.metrics
+    assert sorted(logged.values()) == list(range(2 * len(NAMES)))
+    assert logged["groups/St. Mary_s/loss"] == NAMES.index("St. Mary_s")
+
+
+ENDINGS = {
+    "completed": ([RunFinished("completed", 1, 1.0, {})], None, False),
+    "parties move": ([], None, False),
+    "failed rounds": ([RunFinished("failed", 1, 1.0, {})], None, True),
+    "exception": ([], MemoryError, True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("events", "error", "failed"), ENDINGS.values(), ids=ENDINGS)
+def test_mlflow_marks_a_crash(events, error, failed, mlflow, tmp_path):
+    track(trackers.MLflowSink(tmp_path), *events, error=error)
+    status = mlflow.get_run((tmp_path / "mlflow.txt").read_text()).info.status
+    assert status == ("FAILED" if failed else "FINISHED")
+
+
+@pytest.mark.parametrize(("events", "error", "failed"), ENDINGS.values(), ids=ENDINGS)
+def test_wandb_marks_a_crash(events, error, failed, tmp_path, monkeypatch):
+    module = Mock(run=None)
+    monkeypatch.setitem(sys.modules, "wandb", module)
+    monkeypatch.setattr(trackers, "find_spec", lambda _: module)
+    track(trackers.WandbSink(tmp_path), *events, error=error)
+    module.init.return_value.finish.assert_called_once_with(exit_code=int(failed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resumes_it", [False, True])
+def test_the_scripts_mlflow_run_stays_open(resumes_it, mlflow, tmp_path):
+    with mlflow.start_run() as active:
+        if resumes_it:
+            (tmp_path / "mlflow.txt").write_text(active.info.run_id)
+        track(trackers.MLflowSink(tmp_path), RoundFinished(1, 1, {"loss": 2.0}))
+        assert mlflow.get_run(active.info.run_id).info.status == "RUNNING"
+        assert mlflow.get_run((tmp_path / "mlflow.txt").read_text()).data.metrics == {"loss": 2.0}
+
+
+@pytest.mark.slow
+def test_the_scripts_wandb_run_stays_open_and_gets_every_training(wandb, tmp_path):
+    with wandb.init() as tracked:
+        tracked.log({"before": 1.0}, step=50)
+        for loss in (2.0, 3.0):
+            track(trackers.WandbSink(tmp_path), RoundFinished(1, 1, {"loss": loss}))
+            assert tracked.summary["loss"] == loss
+        tracked.log({"after": 1.0})
+        assert wandb.run is tracked
 
 
 def test_training_goes_on_without_a_tracker_that_fails(
