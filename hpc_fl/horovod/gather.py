@@ -19,7 +19,14 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.reduce import grouped_allreduce
 from hpc_fl.horovod.request import CollectiveRequest
-from hpc_fl.horovod.tensors import differentiable, kinds_of, sendable, shape_facts
+from hpc_fl.horovod.tensors import (
+    differentiable,
+    kinds_of,
+    require_tensor,
+    require_tensors,
+    sendable,
+    shape_facts,
+)
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 Splits: TypeAlias = Tensor | Sequence[SupportsInt] | NDArray[Any] | None
@@ -53,6 +60,7 @@ def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
     """Start a :func:`grouped_allgather` and return a handle for :func:`synchronize`."""
+    require_tensors(tensors)
     return engine_of(process_set).start(_allgather(tensors, name, process_set, []))
 
 
@@ -69,6 +77,7 @@ def grouped_allgather(
     Returns:
         For each tensor, the concatenation of all ranks' tensors along dimension 0.
     """
+    require_tensors(tensors)
     engine = engine_of(process_set)
     lengths: list[list[int]] = []  # The forward pass fills in each tensor's number of rows on each rank.
 
@@ -128,6 +137,7 @@ def broadcast_async(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
     """Start a :func:`broadcast` and return a handle for :func:`synchronize`."""
+    require_tensor(tensor)
     return engine_of(process_set).start(_broadcast(tensor.detach().clone(), root_rank, name, process_set))
 
 
@@ -147,6 +157,7 @@ def broadcast(
     Returns:
         A new tensor with the root's values.
     """
+    require_tensor(tensor)
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         (mean,) = grouped_allreduce(grads, op=Average, process_set=process_set)
@@ -249,6 +260,7 @@ def alltoall(
     Returns:
         The received rows. If ``splits`` is given, a pair of those and the number from each rank.
     """
+    require_tensor(tensor)
     # The forward pass puts one tensor here: the number of rows that it has received from each rank.
     received_counts: list[Tensor] = []
     input_shape = tensor.shape
@@ -287,6 +299,7 @@ def sparse_allreduce_async(
     Returns:
         A function that waits and returns the coalesced result.
     """
+    require_tensor(tensor)
     coalesced = tensor.coalesce()
     # The allgather concatenates along dimension 0, so the indices are sent as (entries, sparse dimensions).
     parts = [coalesced.indices().t().contiguous(), coalesced.values().contiguous()]

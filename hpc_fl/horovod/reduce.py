@@ -24,6 +24,7 @@ from hpc_fl.horovod.tensors import (
     differentiable,
     is_plain_host_tensor,
     kinds_of,
+    require_tensors,
     sendable,
     shape_facts,
     zeros_for,
@@ -156,12 +157,14 @@ def _build_request(
 
 def grouped_allreduce_async_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
     """Start a :func:`grouped_allreduce_`, with its arguments, and return a handle for :func:`synchronize`."""
+    require_tensors(tensors)
     engine, request = _build_request(tensors, tensors, *args, **more)
     return engine.start(request)
 
 
 def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
     """Start an allreduce into new tensors and return a handle. See :func:`grouped_allreduce_`."""
+    require_tensors(tensors)
     engine, request = _build_request(tensors, [torch.empty_like(tensor) for tensor in tensors], *args, **more)
     return engine.start(request)
 
@@ -172,6 +175,7 @@ def grouped_allreduce_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> tu
     The further arguments are ``average``, ``name``, ``op``, ``prescale_factor``, ``postscale_factor`` and
     ``process_set``, as in :func:`allreduce`.
     """
+    require_tensors(tensors)
     engine, request = _build_request(tensors, tensors, *args, **more)
     return tuple(engine.run(request))
 
@@ -201,6 +205,7 @@ def grouped_allreduce(
     Returns:
         One new tensor for each input.
     """
+    require_tensors(tensors)
     options = _options(average, op, prescale_factor, postscale_factor, process_set)
     refuse_name(compression)
     if compression is Compression.none:

@@ -10,7 +10,13 @@ from hpc_fl.horovod.combine import WIDER, Average, Op, ReduceOptions, Sum, scale
 from hpc_fl.horovod.compressors import Compression, Compressor, refuse_name
 from hpc_fl.horovod.gather import grouped_allgather
 from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError
-from hpc_fl.horovod.tensors import differentiable, kinds_of, sendable, shape_facts
+from hpc_fl.horovod.tensors import (
+    differentiable,
+    kinds_of,
+    require_tensors,
+    sendable,
+    shape_facts,
+)
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
@@ -55,6 +61,7 @@ def grouped_reducescatter_async(
     postscale_factor: float = 1.0,
 ) -> CollectiveRequest:
     """Start a :func:`grouped_reducescatter` and return a handle for :func:`synchronize`."""
+    require_tensors(tensors)
     options = ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set)
     return engine_of(process_set).start(_reducescatter(tensors, name, options))
 
@@ -84,6 +91,7 @@ def grouped_reducescatter(
     Returns:
         This rank's rows of each reduced tensor.
     """
+    require_tensors(tensors)
     engine = engine_of(process_set)
     options = ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set)
 

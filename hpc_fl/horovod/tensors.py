@@ -1,6 +1,7 @@
 """Helpers of all collectives: tensor validation, metadata for matching calls, and autograd support."""
 
-from collections.abc import Callable, Sequence
+import reprlib
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, TypeAlias
 
 import torch
@@ -19,10 +20,27 @@ Kinds: TypeAlias = tuple[tuple[torch.dtype, torch.Size], ...]
 Call: TypeAlias = Callable[[Sequence[Tensor]], Sequence[Tensor]]
 
 
+def require_tensor(value: object) -> Tensor:
+    """Return ``value``, or raise ValueError if it is no tensor."""
+    if not isinstance(value, Tensor):
+        raise ValueError(
+            f"{reprlib.repr(value)} ({type(value).__name__}) was given, but collectives take tensors. "
+            "Convert it with torch.as_tensor, or use broadcast_object or allgather_object."
+        )
+    return value
+
+
+def require_tensors(values: Sequence[Tensor]) -> None:
+    """Raise ValueError unless the argument of a grouped collective is a sequence of tensors."""
+    if isinstance(values, Tensor) or not isinstance(values, Collection):
+        raise ValueError(f"grouped collectives take a list of tensors, not a {type(values).__name__}")
+    for value in values:
+        require_tensor(value)
+
+
 def sendable(tensor: Tensor) -> Tensor:
     """Return ``tensor``, or raise ValueError unless it is dense, contiguous and of a supported dtype."""
-    if not isinstance(tensor, Tensor):
-        raise ValueError(f"a {type(tensor).__name__} was given; collectives take tensors")
+    require_tensor(tensor)
     if tensor.dtype not in _NAMES or tensor.layout is not torch.strided:
         raise ValueError(
             f"Tensor type {tensor.type()} is not supported; give dense {', '.join(_NAMES.values())}"

@@ -1,5 +1,8 @@
-"""SyncBatchNorm's precision, and a codec's name in place of a compression."""
+"""SyncBatchNorm's precision, a codec's name in place of a compression, and values that are no tensors."""
 
+import re
+
+import numpy as np
 import pytest
 import torch
 
@@ -29,3 +32,28 @@ def test_a_string_as_compression_names_the_member_to_pass(name, advice):
 def test_allreduce_refuses_a_string_as_compression():
     with pytest.raises(ValueError, match=r"Pass hvd\.Compression\.none or hvd\.Compression\.fp16\."):
         hvd.allreduce(torch.ones(2), compression="fourbit")
+
+
+COLLECTIVES = [
+    name for name in hvd.__all__ if re.search("allreduce|allgather|alltoall|reducescatter|broadcast", name)
+    and not re.search("object|parameters|optimizer", name)
+]  # fmt: skip
+
+
+@pytest.fixture
+def one_rank():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+@pytest.mark.usefixtures("one_rank")
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_a_collective_asks_for_tensors(name):
+    arguments = {"broadcast": (0,), "sparse": ("name", hvd.Sum)}.get(name.partition("_")[0], ())
+    values = [1.5, None, "text", np.ones(2), [1.0, 2.0], {"loss": 1.5}]
+    if name.startswith("grouped"):
+        values += [torch.ones(2, 2), [torch.ones(2), 1.5]]
+    for value in values:
+        with pytest.raises(ValueError, match=r"take (a list of )?tensors"):
+            getattr(hvd, name)(value, *arguments)
