@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 
 from hpc_fl.comm.inherited import claim, is_inherited
 from hpc_fl.core.filesystem import create_private
+from hpc_fl.core.json_input import parse_json
 from hpc_fl.errors import ConfigError
 
 TICKET_FILE: Final = "elastic.json"
@@ -116,7 +117,7 @@ class Ticket:
         """
         file = path / TICKET_FILE if path.is_dir() else path
         try:
-            content = json.loads(file.read_text())
+            content = parse_json(file.read_text())
         except OSError as error:
             raise ConfigError(
                 f"--join: cannot read {file} ({error.strerror}). A run has this file only while it trains "

@@ -11,15 +11,15 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.config.yaml_loader import Text
-from hpc_fl.core.limits import Count, Fraction, NotNegative, Positive
+from hpc_fl.core.limits import Count, Extent, Fraction, Margin, NotNegative, Population, Positive
 
 
 class Augment(Section):
     """Data augmentation that fills parties with fewer than ``size`` samples up to that number."""
 
-    size: Count
+    size: Population
     flip: bool = False
-    crop: Annotated[int, Field(ge=0)] = 0
+    crop: Margin = 0
     noise: NotNegative = 0.0
     mix: bool = False
 
@@ -189,7 +189,7 @@ class TextData(DataSection):
     test: Text | None = None
     tokenizer: Text = "bytes"
     holdout: Fraction | None = None
-    length: Count = 128
+    length: Extent = 128
     stride: Count | None = None
     field: Literal[False] | Text | None = None
     site: Text | None = None
@@ -273,7 +273,7 @@ class SampleSection(Named):
     """Each party draws ``size`` samples at random, with replacement."""
 
     name: Literal["sample"] = "sample"
-    size: Count
+    size: Population
 
 
 class Dirichlet(Named):

@@ -19,7 +19,15 @@ from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
 from hpc_fl.config.yaml_loader import Text
 from hpc_fl.core.arithmetic import ceil_div
-from hpc_fl.core.limits import MOST_ROUNDS, Count, NotNegative, Parts, Positive, Share
+from hpc_fl.core.limits import (
+    MOST_ROUNDS,
+    Count,
+    NotNegative,
+    Parts,
+    Population,
+    Positive,
+    Share,
+)
 
 
 class Evaluate(Section):
@@ -227,7 +235,7 @@ class RunSchema(Section):
     rounds: Annotated[int, Field(ge=1, le=MOST_ROUNDS)] = 30
     max_failed_rounds: Count | None = 3
     stop: Stop | None = None
-    parties: Count = 10
+    parties: Population = 10
     data: Data = Digits()
     partition: Partition = Dirichlet()
     model: Model = Cnn()

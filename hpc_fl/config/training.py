@@ -12,7 +12,7 @@ from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import CYCLIC_SCHEDULES, FUNCTION_ARGUMENTS, check_options
 from hpc_fl.config.yaml_loader import AnyValue
-from hpc_fl.core.limits import Count, Fraction, Positive, Share, Steps
+from hpc_fl.core.limits import Count, Depth, Extent, Fraction, Margin, Positive, Share, Steps
 
 FROM_PYTHON: Final = "python"
 """Stands in a stored configuration for a function that was passed from Python, as to ``training.local``."""
@@ -22,17 +22,17 @@ class Mlp(Named):
     """Linear layers of the given widths with ReLU between."""
 
     name: Literal["mlp"] = "mlp"
-    hidden: tuple[Count, ...] = (64,)
+    hidden: tuple[Extent, ...] = (64,)
 
 
 class Cnn(Named):
     """Convolutions with ReLU, one 2x2 max-pool, two linear layers."""
 
     name: Literal["cnn"] = "cnn"
-    channels: tuple[Count, ...] = (16, 32)
-    kernel: Count = 3
-    padding: Annotated[int, Field(ge=0)] = 0
-    hidden: Count = 128
+    channels: tuple[Extent, ...] = (16, 32)
+    kernel: Extent = 3
+    padding: Margin = 0
+    hidden: Extent = 128
     dropout: Fraction | tuple[Fraction, Fraction] = 0.0
 
 
@@ -40,10 +40,10 @@ class LeNet(Named):
     """Convolutions that are each followed by a 2x2 max-pool, and then linear layers."""
 
     name: Literal["lenet"] = "lenet"
-    channels: tuple[Count, ...] = (6, 16)
-    kernel: Count = 5
-    padding: Annotated[int, Field(ge=0)] = 0
-    hidden: tuple[Count, ...] = (120, 84)
+    channels: tuple[Extent, ...] = (6, 16)
+    kernel: Extent = 5
+    padding: Margin = 0
+    hidden: tuple[Extent, ...] = (120, 84)
 
 
 class ResNet18(Named):
@@ -51,16 +51,16 @@ class ResNet18(Named):
 
     name: Literal["resnet18"] = "resnet18"
     norm: Literal["batch", "group"] = "batch"
-    width: Count = 64
+    width: Extent = 64
 
 
 class Transformer(Named):
     """A causal decoder over tokens."""
 
     name: Literal["transformer"] = "transformer"
-    width: Count = 128
-    depth: Count = 2
-    heads: Count = 4
+    width: Extent = 128
+    depth: Depth = 2
+    heads: Extent = 4
     tied: bool = True
 
 
@@ -68,18 +68,18 @@ class Lstm(Named):
     """An embedding and stacked LSTM layers that predict the next token."""
 
     name: Literal["lstm"] = "lstm"
-    embedding: Count = 8
-    width: Count = 256
-    depth: Count = 2
+    embedding: Extent = 8
+    width: Extent = 256
+    depth: Depth = 2
 
 
 class TowersSection(Named):
     """A model for ``partition: vertical``: one tower per party, summed, followed by the ``top`` layers."""
 
     name: Literal["towers"] = "towers"
-    hidden: tuple[Count, ...] = (32,)
-    width: Count = 16
-    top: tuple[Count, ...] = ()
+    hidden: tuple[Extent, ...] = (32,)
+    width: Extent = 16
+    top: tuple[Extent, ...] = ()
 
 
 if TYPE_CHECKING:

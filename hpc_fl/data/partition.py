@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.core.arithmetic import ceil_div
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.data.source import Int64Array, Source, float_label_advice
 from hpc_fl.data.splits.rows import Rows, SampledRows, SlicedRows
 from hpc_fl.errors import DataError
@@ -73,6 +74,8 @@ def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int)
     _check_parties(parties)
     if size < 1:
         raise DataError(f"size={size}: a party draws at least 1 sample")
+    # A run keeps an int64 for each party's id, size, count and start, even if it reads no samples.
+    require_memory(f"{parties:,} parties", 4 * 8 * parties, "lower parties")
     return Partition(SampledRows(int(rng.integers(2**63)), len(source), np.full(parties, size)))
 
 

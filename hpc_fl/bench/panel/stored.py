@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from hpc_fl.bench.panel.drawn_runs import NO_FEEDBACK, Method, Outcome, Outcomes
 from hpc_fl.bench.panel.draws import Draw
 from hpc_fl.bench.record import hardware
+from hpc_fl.core.json_input import parse_json
 from hpc_fl.errors import ConfigError
 
 RELEASED: Final = Path(__file__).parents[1] / "panel.json"
@@ -34,7 +35,7 @@ class Baseline:
         if not path:
             return cls()
         with _reading(path, "key"):
-            content = json.loads(Path(path).read_text())
+            content = parse_json(Path(path).read_text())
             return cls(path, content["release"], content)
 
     @property

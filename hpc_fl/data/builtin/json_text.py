@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from hpc_fl.core.json_input import parse_json
 from hpc_fl.data.builtin.dialogues import QUESTIONS, chat_text, dialogue_text, unused_keys
 from hpc_fl.errors import DataError, few
 
@@ -58,20 +59,24 @@ def _records(content: str, file: str) -> list[Any] | None:
     if not is_named_json and not content.lstrip().startswith(("{", "[")):
         return None
     try:
-        whole = json.loads(content)
+        whole = parse_json(content)
         records = whole if isinstance(whole, list) else [whole]
-    except json.JSONDecodeError:
+    except ValueError as whole_error:
+        # The file's first lines would get the blame for a value that spans several.
+        if is_named_json and not isinstance(whole_error, json.JSONDecodeError):
+            raise DataError(f"{file} cannot be read ({whole_error}). Correct it, {_AS_IT_IS}.") from None
         records = []
         # splitlines() would also split at characters that a JSON string may contain, such as U+2028.
         for number, line in enumerate(content.split("\n"), 1):
             try:
                 if line.strip():
-                    records.append(json.loads(line))
-            except json.JSONDecodeError as error:
+                    records.append(parse_json(line))
+            except ValueError as error:
                 if not is_named_json:
                     return None
+                reason = error.msg if isinstance(error, json.JSONDecodeError) else error
                 raise DataError(
-                    f"{file}, line {number}: not JSON ({error.msg}). Correct the line, {_AS_IT_IS}."
+                    f"{file}, line {number}: not JSON ({reason}). Correct the line, {_AS_IT_IS}."
                 ) from error
     return records if is_named_json or all(isinstance(record, dict) for record in records) else None
 

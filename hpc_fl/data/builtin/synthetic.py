@@ -29,8 +29,8 @@ _BRANCHES: Final = np.array([0, 0, 0, 0, 1, 1, 2, 3], np.int64)
 """Maps three random bits to one of the four successors, with the probabilities 1/2, 1/4, 1/8 and 1/8."""
 _CHUNK: Final = 1 << 15
 """The number of values generated at a time, small enough to stay in the CPU cache."""
-_DRAW_BYTES: Final = 24
-"""The peak bytes for each label or ground-truth value that is drawn: three 64-bit temporaries."""
+_DRAW_BYTES: Final = 32
+"""The peak bytes for each label or ground-truth value that is drawn: four 64-bit temporaries."""
 _MODEL, _LABELS, _FEATURES, _NOISE = range(4)
 _TRAIN = 1
 _TEST = 2

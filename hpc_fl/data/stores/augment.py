@@ -1,9 +1,11 @@
 """Data augmentation that tops up small parties with perturbed copies of their own samples."""
 
 from dataclasses import dataclass
+from math import prod
 
 import numpy as np
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.core.rng import key
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.data.stores.parties import PartyStore
@@ -43,7 +45,8 @@ class Augmentation:
         """Return a store in which each party's original samples are followed by its augmented ones.
 
         Raises:
-            DataError: If the samples are tokens, or ``flip`` or ``crop`` is set and they are not images.
+            DataError: If the samples are tokens, or ``flip`` or ``crop`` is set and they are not images, or
+                the result cannot fit into memory.
         """
         import torch
 
@@ -55,6 +58,7 @@ class Augmentation:
             )
 
         self._check(store)
+        self._require_fit(store, counts)
         parts: list[tuple[Array, Array]] = []
         for party, count in zip(store.party_ids, counts.tolist(), strict=True):
             x, y = (part.cpu().numpy() for part in store[party])
@@ -78,6 +82,18 @@ class Augmentation:
                 f"data.augment: flip and crop would move an image but not its targets "
                 f"{tuple(store.y.shape[1:])}; use noise, or transform both in a data set for from_torch"
             )
+
+    def _require_fit(self, store: PartyStore, counts: Int64Array) -> None:
+        shape = store.x.shape[1:]
+        itemsize = store.x.element_size()
+        # The parties' samples exist twice while they are joined.
+        what = f"data.augment: a rank's {counts.sum():,} samples"
+        require_memory(what, 2 * int(counts.sum()) * prod(shape) * itemsize, "lower data.augment.size")
+        if self.crop:
+            most_added = int((counts - store.counts).max(initial=0))
+            padded = prod(shape[:-2]) * prod(side + 2 * self.crop for side in shape[-2:])
+            what = f"data.augment: {most_added:,} images that are padded by {self.crop:,} pixels"
+            require_memory(what, most_added * padded * itemsize, "lower data.augment.crop")
 
     def _generate(self, x: Array, y: Array, count: int, party: int) -> tuple[Array, Array]:
         """Generate ``count`` augmented samples from one party's ``x`` and ``y``."""

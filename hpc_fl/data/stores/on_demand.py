@@ -19,7 +19,7 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.data.loading.loader import LoadedSource, Loader
 from hpc_fl.data.loading.reading import Job, read_example
 from hpc_fl.data.source import BatchSource, Int64Array, Source, is_lazy, target_labels
-from hpc_fl.data.stores.parties import PartyStore, Request
+from hpc_fl.data.stores.parties import PartyStore, Request, require_samples_fit
 from hpc_fl.errors import DataError
 
 Locate = Callable[[int], tuple[LoadedSource, Int64Array | None]]
@@ -179,6 +179,7 @@ def store_of(source: Source, rows: Int64Array, device: torch.device) -> PartySto
     if isinstance(source, BatchSource):
         source = Loader(device=device).add(source)
     if not isinstance(source, LoadedSource):
+        require_samples_fit(source, len(rows))
         x, y = (torch.from_numpy(part).to(device) for part in source.rows(rows))
         store = PartyStore(x, y, party_ids=(0,), counts=[len(rows)], held_out=True)
         store.origin = lambda _, batch_rows: (source, rows[batch_rows])

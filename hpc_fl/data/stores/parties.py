@@ -11,11 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import cache, partial
 from heapq import heapreplace
+from math import prod
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
 
 from hpc_fl.core.arithmetic import ceil_div
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.core.rng import key
 from hpc_fl.data.partition import Partition
 from hpc_fl.data.source import Array, Int64Array, Source, is_lazy
@@ -172,7 +174,7 @@ class PartyStore:
             device: The device of the tensors.
 
         Raises:
-            DataError: If a party is not in the partition.
+            DataError: If a party is not in the partition, or the rows cannot fit into memory.
         """
         import torch
 
@@ -181,9 +183,11 @@ class PartyStore:
             raise DataError(
                 f"party {unknown[0]} is not in the partition, which has parties 0..{len(partition.rows) - 1}"
             )
+        counts = partition.sizes[np.asarray(party_ids, np.int64)]
+        require_samples_fit(source, int(counts.sum()))
         read = _read_rows if partition.columns is None else _read_columns
         x, y = (torch.from_numpy(part).to(device) for part in read(source, partition, party_ids))
-        return cls(x, y, party_ids, partition.sizes[np.asarray(party_ids, np.int64)])
+        return cls(x, y, party_ids, counts)
 
     @classmethod
     def unread(
@@ -394,6 +398,16 @@ class PartyStore:
         """Return each of the party's samples' class (n,), or None if that is not known without decoding."""
         y = self[party_id][1]
         return y.cpu().numpy() if y.dim() == 1 and not y.is_floating_point() else None
+
+
+def require_samples_fit(source: Source, count: int) -> None:
+    """Raise DataError if ``count`` samples of ``source`` cannot be read into memory."""
+    # Each sample has an int64 index, and at least a float32 for each input and for its target.
+    require_memory(
+        f"a rank's {count:,} samples of shape {tuple(source.shape)}",
+        count * (8 + 4 * prod(source.shape) + 4),
+        "use fewer or smaller samples (partition.size, data.samples, data.length), or more machines",
+    )
 
 
 def _read_rows(source: Source, partition: Partition, party_ids: Sequence[int]) -> tuple[Array, Array]:

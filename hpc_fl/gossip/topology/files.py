@@ -1,7 +1,6 @@
 """Reads a topology from a file: a matrix, an edge list, or a format of networkx."""
 
 import codecs
-import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -11,6 +10,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from hpc_fl.core.json_input import parse_json
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.errors import TopologyError, listed
 from hpc_fl.gossip.topology.edge_list import (
     Line,
@@ -29,6 +30,12 @@ __all__ = ["from_edges", "from_file", "from_matrix", "from_networkx"]
 
 _NAME_ATTRIBUTES: Final = ("label", "name", "Label", "Name")
 _GML_WORDS: Final = re.compile(r'"[^"]*"|#.*|\b(?P<graph>graph\s*\[)|\b(?P<key>key)\b')
+_MOST_BYTES: Final = 6_000_000
+"""The limit of a graph file, which holds about half a million edges. docs/sites/limits.md states it."""
+_ENTRY_BYTES: Final = 32
+"""A matrix may be larger, up to this many bytes for each entry."""
+_PEAK_PER_BYTE: Final = 40
+"""The bytes of memory that parsing takes for each byte of a matrix of single digits."""
 
 
 def from_file(path: str | Path, *, directed: bool | None = None, size: int | None = None) -> Topology:
@@ -53,22 +60,53 @@ def from_file(path: str | Path, *, directed: bool | None = None, size: int | Non
         The topology, named after the file.
 
     Raises:
-        TopologyError: If the file cannot be read or parsed. The error names the file.
+        TopologyError: If the file is too large, or cannot be read or parsed. The error names the file.
     """
     path = Path(path)
     if (suffix := path.suffix.lower()) not in _READERS:
         raise TopologyError(f"{path.name}: a file that ends in {' '.join(_READERS)} expected")
+    text = _read_text(path, size)
+    topology = _READERS[suffix](_GraphFile(path, text, directed, size))
+    # Only the text tells a rounded 0.333 from a wrong 0.3330.
+    has_three_decimals = re.search(r"\.\d{3}", text) and not re.search(r"\.\d{4}", text)
+    return replace(topology, decimals=3) if has_three_decimals else topology
+
+
+def _read_text(path: Path, size: int | None) -> str:
+    """Return the text of a graph file for ``size`` nodes, after checking that it is small enough to parse."""
     try:
+        nbytes = path.stat().st_size
+        if size is not None:
+            _require_within_limit(path, nbytes, size)
+        advice = "list only the edges, or use a built-in topology"
+        require_memory(f"{path.name}: parsing it", _PEAK_PER_BYTE * nbytes, advice, TopologyError)
         content = path.read_bytes()
         is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         text = content.decode("utf-16" if is_wide else "utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
+    _require_within_limit(path, len(text), _matrix_rows(text, path.suffix.lower()))
+    return text
 
-    topology = _READERS[suffix](_GraphFile(path, text, directed, size))
-    # Only the text tells a rounded 0.333 from a wrong 0.3330.
-    has_three_decimals = re.search(r"\.\d{3}", text) and not re.search(r"\.\d{4}", text)
-    return replace(topology, decimals=3) if has_three_decimals else topology
+
+def _matrix_rows(text: str, suffix: str) -> int:
+    """Return about how many rows the matrix in a file has, or 0 if it holds none. This parses nothing."""
+    if suffix == ".json" and re.match(r'\s*\{\s*"matrix"', text):
+        rows = text.count("[")
+    elif _READERS[suffix] is _GraphFile.table:
+        rows = max(text.count("\n"), text.count("\r"))
+    else:
+        return 0
+    return rows if rows**2 <= len(text) else 0  # An edge list has many short lines.
+
+
+def _require_within_limit(path: Path, nbytes: int, rows: int) -> None:
+    if nbytes > max(_MOST_BYTES, _ENTRY_BYTES * rows**2):
+        raise TopologyError(
+            f"{path.name}: has {nbytes:,} bytes, but the limit is {_MOST_BYTES:,} for a graph file, or "
+            f"{_ENTRY_BYTES} for each entry of the parties' matrix. Use a sparser graph, or a built-in "
+            "topology."
+        )
 
 
 @dataclass(frozen=True)
@@ -145,8 +183,8 @@ class _GraphFile:
     def json(self) -> Topology:
         """Read a matrix, an edge list, or the node-link or adjacency data of networkx."""
         try:
-            content = json.loads(self.text)
-        except json.JSONDecodeError as error:
+            content = parse_json(self.text)
+        except ValueError as error:
             raise TopologyError(f"{self.name}: invalid JSON: {error}") from None
         keys = set(content) if isinstance(content, dict) else set()
         if keys == {"matrix"}:

@@ -30,12 +30,13 @@ def from_matrix(matrix: Sequence[Sequence[float]] | NDArray[Any], name: str = "m
     """
     try:
         dense = np.asarray(matrix, np.float64)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, OverflowError) as error:
         raise TopologyError(
             f"{name}: not a numeric matrix ({error}); rows of equal length expected"
         ) from None
     if dense.ndim != 2 or dense.shape[0] != dense.shape[1] or not dense.size:
         raise TopologyError(f"{name}: a matrix of shape {dense.shape}; a square one expected")
+    require_edges_fit(name, len(dense), np.count_nonzero(dense))
     given = MixingMatrix.from_dense(dense)
     return fixed(name, given.graph(), given)
 
@@ -152,7 +153,7 @@ def _rows(edges: Iterable[Sequence[float]], name: str) -> list[tuple[float, ...]
     """Convert the edges to tuples of floats, checking that they are all pairs or all triples."""
     try:
         rows = [tuple(map(float, edge)) for edge in edges]
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, OverflowError) as error:
         raise TopologyError(f"{name}: invalid edge list: {error}; j i or j i weight expected") from None
     malformed = [row for row in rows if len(row) not in (2, 3) or len(row) != len(rows[0])]
     if malformed or not rows:

@@ -1,10 +1,14 @@
 """A size that no machine can hold gets one line of error, before memory is allocated for it."""
 
+import json
+
+import numpy as np
 import pytest
 
 import hpc_fl
 from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.core.telemetry.units import format_clock
+from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.engine.assemble import context
 from hpc_fl.errors import HpcFlError, TopologyError
 from hpc_fl.gossip import topology
@@ -30,6 +34,14 @@ BASE = "rounds=1", "model=logistic", "partition=shuffle", "training.executor=loo
         (f"data.test_samples={10**13}", "data.test_samples"),
         (f"data.classes={10**13}", "data.classes"),
         (f"data.shape=[{10**7}, {10**6}]", "lower data.shape"),
+        (f"parties={10**9}", "parties: got"),
+        (f"partition={{name: sample, size: {10**9}}}", "partition.size"),
+        (f"data.augment={{size: {10**9}, noise: 0.1}}", "data.augment.size"),
+        (f"data.augment={{size: 9, crop: {10**9}}}", "data.augment.crop"),
+        (f"data={{name: text, length: {10**9}}}", "data.length"),
+        (f"model={{name: resnet18, width: {10**9}}}", "model.width"),
+        (f"model={{name: cnn, padding: {10**9}}}", "model.padding"),
+        (f"model={{name: transformer, depth: {10**9}}}", "model.depth"),
     ],
 )
 def test_a_setting_that_cannot_work_is_named(setting, says, tmp_path):
@@ -38,6 +50,69 @@ def test_a_setting_that_cannot_work_is_named(setting, says, tmp_path):
             hpc_fl.load_config(None, [*BASE, "data={name: synthetic, shape: [4]}", setting]), run_dir=tmp_path
         )
     assert "\n" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("settings", "says"),
+    [
+        (["partition={name: sample, size: 4}", f"parties={10**8}"], "lower parties"),
+        ([f"partition={{name: sample, size: {10**7}}}"], "partition.size"),
+        ([f"data.augment={{size: {10**6}, noise: 0.1}}"], "lower data.augment.size"),
+        (["data.augment={size: 400, crop: 1000}"], "lower data.augment.crop"),
+        ([f"data={{name: synthetic, test_samples: {10**6}}}"], "1,000,000 samples of shape"),
+    ],
+)
+def test_samples_that_cannot_fit_into_this_memory_are_named(settings, says, tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.core.memory_limit.memory_limit", lambda: 10**9)
+    with pytest.raises(HpcFlError, match=says):
+        hpc_fl.train(hpc_fl.load_config(None, [*BASE, *settings]), run_dir=tmp_path)
+
+
+NESTED = "[" * 100_000 + "]" * 100_000
+
+
+@pytest.mark.parametrize("value", [NESTED, "9" * 5000], ids=["nested", "digits"])
+@pytest.mark.parametrize("before", ["", '{"text": "a line"}\n'], ids=["first line", "later line"])
+def test_a_text_record_that_python_cannot_parse_names_its_file(value, before):
+    with pytest.raises(HpcFlError, match=r"corpus\.jsonl.*(too deeply|digits)"):
+        text_of(f'{before}{{"text": "words", "meta": {value}}}\n', "corpus.jsonl", None)
+
+
+def test_plain_text_may_begin_with_many_brackets():
+    assert text_of(NESTED, "corpus.txt", None) == NESTED
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        NESTED,
+        f'{{"edges": [[0, {"9" * 5000}]]}}',
+        f'{{"edges": [[0, {"9" * 400}]]}}',
+        f'{{"matrix": [[{"9" * 400}]]}}',
+    ],
+    ids=["nested", "digits", "node beyond float", "weight beyond float"],
+)
+def test_a_json_graph_that_python_cannot_parse_names_its_file(text, tmp_path):
+    (tmp_path / "graph.json").write_text(text)
+    with pytest.raises(TopologyError, match=r"^graph\.json: "):
+        topology.from_file(tmp_path / "graph.json")
+
+
+@pytest.mark.parametrize("size", [None, 10, 10**6])
+@pytest.mark.parametrize("suffix", ["edges", "csv", "json", "adjlist", "gml"])
+def test_a_graph_file_above_the_limit_is_not_parsed(suffix, size, tmp_path):
+    (tmp_path / f"graph.{suffix}").write_text("0 1\n" * 2_000_000)
+    with pytest.raises(TopologyError, match="8,000,000 bytes, but the limit is 6,000,000"):
+        topology.from_file(tmp_path / f"graph.{suffix}", size=size)
+
+
+@pytest.mark.parametrize("suffix", ["csv", "json"])
+def test_a_matrix_may_exceed_the_limit_of_other_graph_files(suffix, tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.gossip.topology.files._MOST_BYTES", 100)
+    matrix = np.full((8, 8), 1 / 8)
+    np.savetxt(tmp_path / "graph.csv", matrix, delimiter=",")
+    (tmp_path / "graph.json").write_text(json.dumps({"matrix": matrix.tolist()}))
+    assert topology.from_file(tmp_path / f"graph.{suffix}", size=8).size == 8
 
 
 @pytest.mark.parametrize(
