@@ -122,6 +122,20 @@ class MLflowSink(_Tracker):
             mlflow.end_run("FAILED" if failed else "FINISHED")
 
 
+class MLflowCrashSink(MLflowSink):
+    """The sink of the ranks other than 0, whose exception ends the job before rank 0 can close its sink."""
+
+    patience = 10.0
+
+    def write(self, events: Iterator[Timed]) -> None:
+        for _ in events:  # Wait for the end.
+            pass
+        if self._has_crashed and self._id_file.exists():
+            import mlflow
+
+            mlflow.MlflowClient().set_terminated(self._id_file.read_text(), "FAILED")
+
+
 def mlflow_name(tag: str) -> str:
     """Return ``tag`` if MLflow accepts it, and otherwise a likeness that ends in a hash of ``tag``."""
     # MLflow takes a name for a normalised path, whose parts are neither empty nor only dots.

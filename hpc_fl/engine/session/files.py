@@ -15,7 +15,7 @@ from hpc_fl.core.telemetry.log import LoggingSink
 from hpc_fl.core.telemetry.progress import ProgressSink
 from hpc_fl.core.telemetry.spans import Trace
 from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
-from hpc_fl.core.telemetry.trackers import TRACKERS
+from hpc_fl.core.telemetry.trackers import TRACKERS, MLflowCrashSink
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.rundir import ASKS_OWN_CODEC, DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
@@ -73,6 +73,11 @@ def make_sinks(
         sinks.append(ProgressSink())
     sinks.append(LoggingSink(displayed=config.telemetry.progress))
     return sinks
+
+
+def crash_sinks(folder: RunDir) -> list[Sink]:
+    """Return the sinks with which another rank than 0 reports its crash. Its host may lack MLflow."""
+    return [MLflowCrashSink(folder.path)] if find_spec("mlflow") else []
 
 
 def write_trace(trace: Trace, folder: RunDir, transport: Transport) -> None:

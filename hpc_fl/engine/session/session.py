@@ -64,6 +64,7 @@ from hpc_fl.engine.session.audit import (
     make_audit_log,
 )
 from hpc_fl.engine.session.files import (
+    crash_sinks,
     is_enabled,
     make_sinks,
     write_beginning,
@@ -342,6 +343,8 @@ class Session:
         sinks = []
         if context.world.rank == 0:
             sinks = make_sinks(folder, context.config, after_round, recovering=recovering)
+        elif context.config.telemetry.mlflow and not context.config.elastic.enabled:
+            sinks = crash_sinks(folder)
         self._own_report = self._agreement.make_own_report(
             context, folder, keeps_files=storage.keeps_files, after_round=after_round
         )

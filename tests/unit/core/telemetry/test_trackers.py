@@ -100,6 +100,15 @@ def test_mlflow_marks_a_crash(events, error, failed, mlflow, tmp_path):
     assert status == ("FAILED" if failed else "FINISHED")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("error", "status"), [(None, "RUNNING"), (MemoryError, "FAILED")])
+def test_another_rank_marks_only_its_crash_in_mlflow(error, status, mlflow, tmp_path):
+    run_id = mlflow.MlflowClient().create_run("0").info.run_id
+    (tmp_path / "mlflow.txt").write_text(run_id)
+    track(trackers.MLflowCrashSink(tmp_path), error=error)
+    assert mlflow.get_run(run_id).info.status == status
+
+
 @pytest.mark.parametrize(("events", "error", "failed"), ENDINGS.values(), ids=ENDINGS)
 def test_wandb_marks_a_crash(events, error, failed, tmp_path, monkeypatch):
     module = Mock(run=None)
