@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 
 from hpc_fl.config.section import Named, one_of
-from hpc_fl.core.limits import Count, Positive, Share
+from hpc_fl.core.limits import Count, Extent, Positive, Share
 
 
 class CohortSection(Named):
@@ -72,7 +72,7 @@ class LazySection(CohortSection):
 
     name: Literal["lazy"] = "lazy"
     threshold: Positive = 0.8
-    memory: Count = 10
+    memory: Extent = 10
 
 
 All = CohortSection.plain("all", "Every party takes part in every round.")

@@ -94,7 +94,7 @@ class Npz(DataSection):
     made_by = "tables:npz"
     name: Literal["npz"] = "npz"
     path: Path
-    classes: Annotated[int, Field(ge=2)] | None = None
+    classes: Annotated[Population, Field(ge=2)] | None = None
 
 
 def _category(value: Any) -> Any:
@@ -152,7 +152,7 @@ class Files(DataSection):
     prepare: Literal["auto", "none"] | None = None
     least: Count = 5
     id: Text | None = None
-    classes: Annotated[int, Field(ge=2)] | None = None
+    classes: Annotated[Population, Field(ge=2)] | None = None
     ranges: dict[Text, tuple[float | date, float | date]] = Field(default={})
     categories: dict[Text, tuple[_Category, ...]] = Field(default={})
     subject: Text | None = None

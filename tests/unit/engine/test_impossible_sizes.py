@@ -42,6 +42,9 @@ BASE = "rounds=1", "model=logistic", "partition=shuffle", "training.executor=loo
         (f"model={{name: resnet18, width: {10**9}}}", "model.width"),
         (f"model={{name: cnn, padding: {10**9}}}", "model.padding"),
         (f"model={{name: transformer, depth: {10**9}}}", "model.depth"),
+        (f"cohort={{name: lazy, memory: {10**9}}}", "cohort.memory"),
+        (f"data={{name: npz, path: a.npz, classes: {10**30}}}", "data.classes: got"),
+        ("data={name: npz, path: a.npz, classes: 1}", "data.classes: got"),
     ],
 )
 def test_a_setting_that_cannot_work_is_named(setting, says, tmp_path):
