@@ -36,7 +36,7 @@ def from_matrix(matrix: Sequence[Sequence[float]] | NDArray[Any], name: str = "m
         ) from None
     if dense.ndim != 2 or dense.shape[0] != dense.shape[1] or not dense.size:
         raise TopologyError(f"{name}: a matrix of shape {dense.shape}; a square one expected")
-    require_edges_fit(name, len(dense), np.count_nonzero(dense))
+    require_edges_fit(name, len(dense), int(np.count_nonzero(dense)))
     given = MixingMatrix.from_dense(dense)
     return fixed(name, given.graph(), given)
 
