@@ -95,7 +95,14 @@ def test_the_last_release_has_every_draw_and_a_third_of_them_converge():
     converged, *others = compare_outcomes(released, "release", released)
     assert converged.holds
     checked = {record.case.partition(",")[0] for record in others if record.holds}
-    assert checked == {"fourbit", "onebit", "qtopk", "fourbit on a ring", "onebit on a ring"}
+    assert checked == {
+        "fourbit",
+        "fourbit-no-feedback",
+        "onebit",
+        "qtopk",
+        "fourbit on a ring",
+        "onebit on a ring",
+    }
 
 
 def test_runs_without_feedback_are_compared_only_with_a_release_that_recorded_them():
