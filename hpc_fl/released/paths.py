@@ -110,6 +110,7 @@ PATHS: Final[dict[str, str]] = {
     "collectives.two_levels": "collectives.node_sum",
     "comm.membership.protocol": "comm.membership_protocol",
     "config.numbers": "config.yaml_loader",
+    "core.output_paths": "core.outputs",
     "data.files": "tables.datasets",
     "data.preprocessing": "tables.preprocessing.preprocessor",
     "data.tables": "tables.readers",

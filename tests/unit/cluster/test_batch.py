@@ -236,13 +236,13 @@ def test_a_rejected_submission_restores_the_files(desk: Desk, monkeypatch: pytes
     """That it could not start the job now, as where nodes are drained, is no refusal: sbatch queues it."""
     run = desk.folder / "runs" / "r"
     run.mkdir(parents=True)
-    (run / "job.sbatch").write_text("of an earlier job")
+    (run / "job.sbatch").write_text("# Written by hpc-fl submit. Earlier.")
     monkeypatch.setenv("SAYS", "sbatch: error: no such feature")
     for words in (["--run-dir=runs/r"], []):
         done = CliRunner().invoke(app, ["submit", *words])
         assert str(done.exception) == "Slurm would not take this job: no such feature"
     assert [path.name for path in (desk.folder / "runs").rglob("*")] == ["r", "job.sbatch"]
-    assert (run / "job.sbatch").read_text() == "of an earlier job"
+    assert (run / "job.sbatch").read_text() == "# Written by hpc-fl submit. Earlier."
     dry = CliRunner().invoke(app, ["submit", "--dry-run"])
     assert "could not start this job now: no such feature" in dry.stderr
     assert "#SBATCH" in dry.stdout

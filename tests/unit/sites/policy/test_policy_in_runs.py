@@ -143,7 +143,7 @@ def test_a_site_reads_the_leads_configuration_within_limits(sent: Callable[[], b
 
 def test_a_new_run_does_not_overwrite_an_earlier_one_at_a_site(tmp_path: Path) -> None:
     (tmp_path / "a" / "run" / "checkpoints").mkdir(parents=True)
-    assert "a refuses name" in refusal(run_study(tmp_path, study()))
+    assert "a refuses --run-dir" in refusal(run_study(tmp_path, study()))
 
 
 @pytest.mark.parametrize("data", [PREPARED, DECLARED, {"features": ["age"]}])
