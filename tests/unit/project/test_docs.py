@@ -241,7 +241,7 @@ def test_the_readmes_further_line_selects_four_bits():
 
 def test_each_release_of_the_changelog_begins_with_what_is_new():
     text = (ROOT / "CHANGELOG.md").read_text()
-    openings = dict(re.findall(r"^##+ (.+)\n\n(.*)", text, re.MULTILINE))
+    openings = dict(re.findall(r"^##+ (?!Unreleased)(.+)\n\n(.*)", text, re.MULTILINE))
     assert set(openings.values()) == {"New:"}
 
 
@@ -256,7 +256,7 @@ def test_the_changelog_has_three_releases_and_the_archive_has_all_others():
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    headings = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    headings = re.findall(r"^## (?!Unreleased$)(.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert hpc_fl.__version__ == declared == headings[0]
     assert all(re.fullmatch(r"\d+\.\d+\.\d+", heading) for heading in headings)
 
