@@ -7,8 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import yaml
-
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.allocation import AllocationRequest
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
@@ -114,8 +112,8 @@ def _is_job_script(content: bytes) -> bool:
 
 
 def _is_settings(content: bytes) -> bool:
-    """Return whether these are settings as a job gets them, which have keys that no user writes out."""
-    return {"name", "runs", "trace", "telemetry", "checkpoint"} <= set(yaml.safe_load(content))
+    """Return whether these are settings as a job gets them, with keys that no user writes out together."""
+    return all(f"\n{key}:".encode() in content for key in ("runs", "trace", "telemetry", "checkpoint"))
 
 
 def _absent_folders(folder: Path) -> list[Path]:
