@@ -225,14 +225,18 @@ class Federated(_DDP):  # type: ignore[misc]
             tensor = tensor.float()  # Lightning would round down the mean row count, and divide by that.
         return super().reduce(tensor, group, reduce_op)
 
+    def on_validation_end(self) -> None:
+        """Put the party's own model back, after the callbacks, which may swap weights too."""
+        self.training.load_own()
+
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Any:
-        """Gather a tensor from the party's ranks in training, and otherwise from all ranks.
+        """Gather a tensor from the party's ranks while FedAvg trains, and otherwise from all ranks.
 
         Raises:
             ConfigError: If an evaluation would hang or abort in the attempt.
         """
         trainer = self.lightning_module and self.lightning_module.trainer
-        if trainer and trainer.training and group in (None, dist.group.WORLD):
+        if trainer and trainer.training and self.training.has_own_data and group in (None, dist.group.WORLD):
             group = self._ddp_kwargs["process_group"]
         evaluates = trainer and (trainer.evaluating or trainer.sanity_checking)
         # The gather would hang if some rank lacks this step, and abort if the tensors' sizes differ.
@@ -340,9 +344,6 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
         trainer.strategy.merge_if_ended()
         trainer.strategy.merge_averages()
         trainer.strategy.training.load_mean()
-
-    def on_validation_end(self, trainer: Any, module: Any) -> None:
-        trainer.strategy.training.load_own()
 
     def on_test_start(self, trainer: Any, module: Any) -> None:
         trainer.strategy.evaluated_batches = of_all_ranks(trainer.num_test_batches)

@@ -8,7 +8,7 @@ has a file with its buffers and its outer state. A leader's file adds the party'
 import re
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_map_only
 
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.integrations.mean_model import MeanModel
+from hpc_fl.integrations.party_norms import norms_inside
 from hpc_fl.integrations.rank_files import is_state, peek, save_state
 from hpc_fl.models.preserve import digest_in_place
 from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
@@ -73,7 +74,7 @@ class PartyTraining:
         self.outer: FedAvg | DiLoCo | None = None
         self.scored: MeanModel | None = None
         self._mesh: DeviceMesh | None = None
-        self._confined_norms: list[nn.SyncBatchNorm] = []
+        self._confined_norms = ExitStack()
         self._is_merged = False
         self._unmerged: dict[str, Any] | None = None
         """A host copy of the state from before the final merge, for the last checkpoint."""
@@ -126,15 +127,12 @@ class PartyTraining:
         self.outer = self.method(model, self._mesh["across"], **options)
         self._weight = float(options.get("weight", 1))
 
-        for layer in model.modules():
-            if isinstance(layer, nn.SyncBatchNorm) and layer.process_group is None:  # None means all ranks.
-                layer.process_group = self._mesh.get_group("inside")
-                self._confined_norms.append(layer)
+        if self.has_own_data:
+            self._confined_norms.enter_context(norms_inside(model, self._mesh.get_group("inside")))
 
     def release_model(self) -> None:
-        """Take the party's process group out of the model, which could not be pickled with it."""
-        while self._confined_norms:
-            self._confined_norms.pop().process_group = None
+        """Let the model's ``SyncBatchNorm`` layers span all ranks again."""
+        self._confined_norms.close()
 
     def load_mean(self) -> None:
         """Put the weighted mean of the parties' models into the model, for an evaluation (collective).

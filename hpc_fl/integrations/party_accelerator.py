@@ -131,7 +131,7 @@ def _holds_objects(nested: Any) -> bool:
     return False
 
 
-def gathers_text(trainer: Any) -> list[Any]:
+def _gathering_text(trainer: Any) -> list[Any]:
     """Return the trainer and those of its callbacks that are known to gather prompts from all ranks."""
     gathering = []
     for part in (trainer, *trainer.callback_handler.callbacks):
@@ -145,7 +145,7 @@ def gathers_text(trainer: Any) -> list[Any]:
 
 def require_separate_data(trainer: Any) -> None:
     """Raise an error if the trainer is known to treat the parties' data sets as one."""
-    for part in gathers_text(trainer):
+    for part in _gathering_text(trainer):
         advice = _USE_LOCAL if part is trainer else "remove that callback."
         raise ModelError(
             f"federate cannot keep {type(part).__name__} inside a party, because it gathers the prompts and "

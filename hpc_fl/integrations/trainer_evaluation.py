@@ -108,7 +108,7 @@ class PartyEvaluation:
         metrics = {}
         prefix = options.pop("metric_key_prefix", "eval")
         for suffix in dict.fromkeys(chain(*suffixes_by_rank)):
-            with replaced(self, "_lacks_set", suffix not in local_sets):
+            with self._training.holding(mean=True), replaced(self, "_lacks_set", suffix not in local_sets):
                 dataset = local_sets.get(suffix, next(iter(local_sets.values())))
                 metrics.update(evaluate(dataset, metric_key_prefix=prefix + suffix, **options))
         return metrics

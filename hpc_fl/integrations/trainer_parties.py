@@ -13,7 +13,6 @@ from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining
 from hpc_fl.integrations.party_accelerator import (
     PartyAccelerator,
-    gathers_text,
     require_separate_data,
     step_inside_party,
 )
@@ -89,8 +88,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         self._check_data()  # The script may have added callbacks.
         unprepare(trainer)
         self._averages_tokens = trainer.args.average_tokens_across_devices
-        # DiLoCo's islands share one data set, so there a trainer like GRPO's may keep spanning all ranks.
-        is_confined = self._training.parties > 1 and not gathers_text(trainer)
+        # DiLoCo's islands divide one data set, which a sampler may do by the accelerator's rank.
+        is_confined = self._training.has_own_data and self._training.parties > 1
         try:
             with (
                 trainer.accelerator.spanning(self._inside if is_confined else None),
@@ -192,9 +191,10 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
             state.log_history[-1].update(means)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
-        """Join that average on a rank that has not logged."""
+        """Join that average on a rank that has not logged, and put the party's own model back."""
         if self._evaluation is not None:
             self._evaluation.average_report(metrics or {})
+        self._training.load_own()  # The user's callbacks come next, and may swap weights too.
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Give all parties the same model."""

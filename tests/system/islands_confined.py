@@ -1,5 +1,6 @@
 """The checks of islands_job.py that a party's work stays inside it, and that a checkpoint has its score."""
 
+import pickle
 import sys
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from islands_trainers import Regression, TrainerRegression, fit, loss_on, make_t
 from laws.island_cases import RANKS, whole
 from safetensors.torch import load_file
 from torch import distributed as dist
+from torch.nn.utils import parameters_to_vector
 
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.integrations.transformers import federate
@@ -33,11 +35,16 @@ def with_loss(trainer, before_loss):
     return trainer
 
 
+class RecordingNorm(torch.nn.SyncBatchNorm):
+    def forward(self, _):
+        return dist.get_process_group_ranks(self.process_group or dist.group.WORLD)
+
+
 class AddsNorm(transformers.TrainerCallback):
     """Adds the layer once the model is wrapped, because DDP refuses it on a CPU."""
 
     def on_train_begin(self, args, state, control, model, **_):
-        model.norm = torch.nn.SyncBatchNorm(1, affine=False, track_running_stats=False)
+        model.norm = RecordingNorm(1, affine=False, track_running_stats=False)
 
 
 def trainer_gathers_inside_a_party():
@@ -60,15 +67,27 @@ def trainer_gathers_inside_a_party():
         # Every other party's epoch ends in the middle of a step.
         x = rows(2 * size * (3 + rank // size % 2), rank // size)
         trainer = with_loss(make_trainer(x, max_steps=4, gradient_accumulation_steps=2), check)
-        groups = set()
-        trainer.model.register_forward_pre_hook(lambda net, _, seen=groups: seen.add(net.norm.process_group))
+
+        def check_norm(net, _, ranks=ranks):
+            assert net.norm(None) == ranks
+            assert pickle.loads(pickle.dumps(net.norm)).process_group is None
+
+        trainer.model.register_forward_pre_hook(check_norm)
         training = federate(trainer, every=2, ranks_per_party=size)
         trainer.callback_handler.callbacks.insert(0, AddsNorm())
         trainer.train()
         training.close()
-        assert [dist.get_process_group_ranks(group) for group in groups] == [ranks]
-        assert trainer.model.norm.process_group is None
+        assert trainer.model.norm(None) == list(range(RANKS))
         assert trainer.accelerator.gather(torch.tensor(rank)).tolist() == list(range(RANKS))
+
+    def check_islands(accelerator):
+        assert accelerator.process_index == rank
+        dist.all_reduce(torch.ones(1))
+
+    trainer = with_loss(make_trainer(rows(24), max_steps=2), check_islands)
+    training = federate(trainer, DiLoCo, every=2, ranks_per_party=3)
+    trainer.train()
+    training.close()
 
 
 def trainer_refuses_what_crosses_parties():
@@ -128,6 +147,35 @@ class TrainerStop(transformers.TrainerCallback):
         control.should_training_stop = state.global_step == 6
 
 
+class TrainerSwap(transformers.TrainerCallback):
+    """Has other weights evaluated, as a callback with a moving average does."""
+
+    def on_step_end(self, args, state, control, model, **_):
+        self.trained = parameters_to_vector(model.parameters())
+        if control.should_evaluate and state.global_step < state.max_steps:
+            fill(model, torch.zeros_like(self.trained))
+
+    def on_evaluate(self, args, state, control, model, **_):
+        if state.global_step < state.max_steps:
+            fill(model, self.trained)
+
+
+class LightningSwap(lightning.Callback):
+    def on_validation_start(self, trainer, module):
+        self.trained = parameters_to_vector(module.parameters())
+        fill(module, torch.zeros_like(self.trained))
+
+    def on_validation_end(self, trainer, module):
+        fill(module, self.trained)
+
+
+@torch.no_grad()
+def fill(model, values):
+    parameters = list(model.parameters())
+    for parameter, part in zip(parameters, values.split([p.numel() for p in parameters]), strict=True):
+        parameter.copy_(part.view_as(parameter))
+
+
 def trainer_saves_the_scored_model():
     validation = rows(12, 9)
     for number, (method, given) in enumerate(APART):
@@ -147,7 +195,9 @@ def trainer_saves_the_scored_model():
         # Neither the evaluations nor a resume change what is trained.
         unscored = train(x, method, options, max_steps=6)
         resumed = train(x, method, options, resume=str(folder / "checkpoint-4"), **settings)
-        for other in (unscored, resumed):
+        scoring = {"eval_strategy": "steps", "eval_steps": 2, "validation": samples(validation)}
+        swapped = train(x, method, options, max_steps=6, callbacks=[TrainerSwap], **scoring)
+        for other in (unscored, resumed, swapped):
             torch.testing.assert_close(whole(other), whole(model), rtol=0, atol=0)
 
 
@@ -224,3 +274,7 @@ def lightning_saves_the_scored_model():
         for resume in (None, folder / "epoch=0.ckpt"):
             other = fit(Regression(), x, method, options, max_epochs=3, resume=resume)
             torch.testing.assert_close(whole(other), whole(module), rtol=0, atol=0)
+        swapped = fit(
+            Regression(), x, method, options, validation=validation, max_epochs=3, callbacks=[LightningSwap()]
+        )
+        torch.testing.assert_close(whole(swapped), whole(module), rtol=0, atol=0)
