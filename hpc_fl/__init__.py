@@ -43,7 +43,7 @@ if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & os.environ.keys():
     os.environ["GOMP_SPINCOUNT"] = "1000"
 
 # MPI reads these settings when it starts, which a script may do by importing mpi4py itself.
-confine_to_host()
+confine_to_host(may_spawn=True)
 
 # A batch job starts its script with SIGUSR1 ignored, but a container's runtime may have reset that.
 # By default that signal would kill the process. The variable is set only in the jobs of hpc-fl submit.

@@ -8,6 +8,7 @@ import typer
 
 from hpc_fl.cli import batch, export, keys, lead, measure, predict, privacy, run, show, site, start  # noqa: F401 - they register their commands
 from hpc_fl.cli.app import app
+from hpc_fl.comm.launch.one_host import confine_to_host
 from hpc_fl.errors import HpcFlError, escape_controls, exit_code_of
 
 __all__ = ["app", "main"]
@@ -39,6 +40,7 @@ def fail(error: HpcFlError) -> NoReturn:
 
 def main() -> None:
     """Run ``hpc-fl``, turning an :class:`HpcFlError` into a message and an exit code."""
+    confine_to_host()
     try:
         app()
     except HpcFlError as error:

@@ -31,6 +31,7 @@ from hpc_fl.checkpoint.migrations import (
     missing_noise,
     require_known_format,
 )
+from hpc_fl.comm.membership_protocol import TICKET_FILE, Ticket
 from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.data import counts_parties, unset_division
@@ -125,8 +126,8 @@ class RunDir:
         return self.path / name if writable else Path(f"{self.path.resolve().name}-{name}")
 
     def holds_run(self) -> bool:
-        """Return whether the folder contains a run, intact or damaged."""
-        return any(file.exists() for file in (self.config, self.metrics, self.checkpoints))
+        """Return whether the folder contains a run, intact or damaged, that this user may enter."""
+        return any(os.access(file, os.F_OK) for file in (self.config, self.metrics, self.checkpoints))
 
     def require_unused(self, config: Config, further: Iterable[str] = ()) -> None:
         """Raise ConfigError if a new run would replace a file here, or could not keep its own files private.
@@ -143,6 +144,9 @@ class RunDir:
         taken = {str(path.relative_to(self.path)) for pattern in patterns for path in self.path.glob(pattern)}
         if is_run_folder(self.path):  # A kill has ended a run before it had its configuration.
             taken.discard(self.versions.name)
+        with suppress(ConfigError):  # A worker that joins may have a copy of the ticket in its folder.
+            if TICKET_FILE in taken and Ticket.read(self.path):
+                taken.remove(TICKET_FILE)
         if taken:
             raise ConfigError(
                 f"--run-dir: {self.path} holds {few(sorted(taken), 3)}, which the run's own files would "

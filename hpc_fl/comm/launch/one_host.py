@@ -34,9 +34,14 @@ def _default_variables() -> dict[str, str]:
     return variables
 
 
-def confine_to_host() -> None:
-    """Keep MPI off the network if mpirun has started all ranks on this host. Call this before MPI starts."""
+def confine_to_host(*, may_spawn: bool = False) -> None:
+    """Keep MPI off the network if mpirun has started all ranks on this host. Call this before MPI starts.
+
+    A program that ``may_spawn`` processes usually starts as one rank, and reaches them only through TCP.
+    """
     sizes = [(os.environ[job], os.environ.get(host)) for job, host in _SIZES.items() if job in os.environ]
+    if may_spawn and any(in_job == "1" for in_job, _ in sizes):
+        return
     if sizes and all(in_job == on_host for in_job, on_host in sizes):
         os.environ.update(_default_variables())
 

@@ -15,6 +15,8 @@ from hpc_fl.cli import app
 from hpc_fl.cluster.checks.run import check_cluster
 from hpc_fl.cluster.prediction.machine import ASSUMED
 from hpc_fl.cluster.slurm import commands as slurm
+from hpc_fl.comm.membership_protocol import Ticket
+from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.errors import ConfigError
 
 SETTINGS = """\
@@ -74,6 +76,25 @@ def test_a_run_leaves_the_other_files_in_its_folder():
     command("train my.yaml --run-dir .")
     command("train --run-dir . --resume rounds=2")
     assert before.items() < contents(Path()).items()
+
+
+def test_a_copied_ticket_is_not_in_the_way_of_a_worker():
+    Ticket("127.0.0.1", 5, "secret").write(Path("elastic.json"))
+    RunDir(Path()).require_unused(hpc_fl.load_config())
+    put("elastic.json")
+    assert_refused("train my.yaml --run-dir .", "holds elastic.json")
+
+
+def test_a_resume_passes_over_another_users_private_run(monkeypatch):
+    for name in ("mine", "theirs"):
+        command(f"train my.yaml --run-dir runs/{name}")
+    Path("runs/theirs").chmod(0)
+    if os.geteuid() == 0:  # Root enters every folder.
+        access = os.access
+        monkeypatch.setattr(os, "access", lambda path, mode: "theirs" not in str(path) and access(path, mode))
+    found = newest_run(Path("runs"))
+    Path("runs/theirs").chmod(0o700)
+    assert found.path.name == "mine"
 
 
 def test_a_failed_run_leaves_the_users_empty_folder_and_removes_its_own():

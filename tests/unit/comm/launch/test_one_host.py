@@ -45,6 +45,15 @@ def test_only_a_job_that_is_known_to_have_one_host_is_confined(launch, is_confin
     assert ("OMPI_MCA_btl" in variables) == ("UCX_TLS" in variables) == is_confined
 
 
+def test_only_a_lone_rank_of_a_script_keeps_the_network_for_spawning(variables):
+    variables.update(dict.fromkeys(OPEN_MPI, "1"))
+    confine_to_host(may_spawn=True)
+    assert "OMPI_MCA_btl" not in variables
+    variables.update(OPEN_MPI)
+    confine_to_host(may_spawn=True)
+    assert "OMPI_MCA_btl" in variables
+
+
 def test_the_users_variables_stay(variables):
     chosen = {"OMPI_MCA_btl": "tcp,self", "UCX_TLS": "tcp", "FI_TCP_IFACE": "eth0"}
     variables.update(OPEN_MPI | chosen)
