@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from hpc_fl.checkpoint.moved_components import with_current_names
 from hpc_fl.core.limits import MOST_ROUNDS
 from hpc_fl.errors import ConfigError
 
@@ -345,6 +346,7 @@ class From14(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree, accept=[])
+        tree.update(with_current_names(tree))
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (
@@ -354,16 +356,6 @@ FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)
 """The formats whose tensors need no migration, so that an elastic run can adopt them as a commit."""
-
-LEGACY_NULL_VALUES: Final[Mapping[tuple[str, ...], Any]] = {
-    ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",
-    ("data", "features"): ["*"], ("data", "prepare"): "none", ("data", "field"): False,
-    ("exchange", "delay_compensation"): False,
-}  # fmt: skip
-"""The values that null or an empty list meant in older formats, by key path.
-
-The YAML files with which those runs were started keep that meaning on resume.
-"""
 
 
 def migrate_config(tree: Mapping[str, Any], source: object = "format", since: int = FORMAT) -> Tree:

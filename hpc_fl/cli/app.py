@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -128,20 +128,6 @@ def files_read(settings: list[str] | None, config: Config | None) -> list[Path |
 
     named = {} if config is None else files_to_open(leaves(config.model_dump(mode="json")))
     return [split_settings(settings or [])[0], *(path for paths in named.values() for path in paths)]
-
-
-def for_later_jobs(runs: Mapping[str, Config], resumed: Path | None) -> dict[str, Config]:
-    """Print the warnings about the runs' settings, and return the configurations to write for their jobs.
-
-    ``resumed`` is the folder that holds the runs by their names, if they are resumed.
-    """
-    from hpc_fl.engine.rundir import RunDir, as_begun
-
-    warn_of_settings(*runs.values())
-    if resumed:
-        # A setting keeps the meaning that it had in the release with which the run began.
-        return {name: as_begun(RunDir(resumed / name), config) for name, config in runs.items()}
-    return dict(runs)
 
 
 def warn_of_settings(*configs: Config) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hpc_fl.cli.app import Settings, app, for_later_jobs, load, newest_run, with_elastic
+from hpc_fl.cli.app import Settings, app, load, newest_run, warn_of_settings, with_elastic
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import reject
 from hpc_fl.errors import ConfigError
@@ -154,7 +154,8 @@ def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> 
     runs = {
         task.name: load([*settings, *task.settings], resumed and resumed / task.name) for task in sweep.tasks
     }
-    return for_later_jobs(runs, resumed)
+    warn_of_settings(*runs.values())
+    return runs
 
 
 def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 
 import typer
 
-from hpc_fl.cli.app import for_later_jobs, load, split_settings
+from hpc_fl.cli.app import load, split_settings, warn_of_settings
 from hpc_fl.cluster.slurm.script import SETTINGS
 from hpc_fl.cluster.slurm.status import progress_of
 from hpc_fl.cluster.slurm.submit import check_run
@@ -28,6 +28,7 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.load import dump_settings
 from hpc_fl.core.outputs import replace_durably
+from hpc_fl.engine.resumed_config import settings_for_job
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
@@ -53,7 +54,7 @@ def load_runs(
             raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
         runs[task.name] = load([*stored, *settings, *task.settings])
 
-    runs = for_later_jobs(runs, folder if resume else None)
+    warn_of_settings(*runs.values())
     if folder is not None:
         for name, config in runs.items():
             check_run(RunDir(folder / name), config, resume)
@@ -133,10 +134,10 @@ def run_sweep(
 def _submit(run: Path, config: Config) -> bool:
     """Write a run's settings, and return whether the run has work left."""
     file = run / SETTINGS
-    text = dump_settings(config)
+    text = settings_for_job(RunDir(run), config)
     try:
         run.mkdir(parents=True, exist_ok=True)
-        if not file.exists() or file.read_text() != text:
+        if not file.exists() or file.read_text() not in (text, dump_settings(config)):
             (run / _DONE).unlink(missing_ok=True)
             replace_durably(file, text.encode())
     except OSError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, dataclass, fields
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar, cast, get_args
 
@@ -45,13 +45,14 @@ class _Own(Spec):
 class CodecSection(Named):
     """A codec's name and options."""
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _default_ratio(cls, given: Any) -> Any:
+    def _default_ratio(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
         """Fill in a sparsifier's default ratio before validation. Keys that the user has given win."""
         if "ratio" not in cls.model_fields or not isinstance(given, dict):
-            return given
-        return SECTION.options(cls.model_fields["name"].default, given) | given
+            return validate(given)
+        defaults = SECTION.options(cls.model_fields["name"].default, given)
+        return validate(defaults | given).with_defaults(defaults)
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:
@@ -81,7 +82,7 @@ class CodecSection(Named):
 
     def unrotated(self) -> Self:
         """Return this section with plain blocks in place of rotated 1-bit."""
-        return self.model_copy(update={"block": UNROTATED.block}) if self.rotates else self
+        return self.with_defaults({"block": UNROTATED.block}) if self.rotates else self
 
     @property
     def spec(self) -> Spec:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, get_args
 
@@ -222,24 +223,25 @@ class ExchangeSection(Section):
     gossip: GossipSection = GossipSection()
     secure: Secure | None = None
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _gossip_defaults(cls, given: Any) -> Any:
+    def _gossip_defaults(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
         """Give the codec the defaults that it has under gossip."""
         if not isinstance(given, dict) or given.get("topology") is None:
-            return given
+            return validate(given)
         codec = expand(given.get("codec"))
         if not isinstance(codec, dict):
-            return given
+            return validate(given)
         defaults = GOSSIP.options(str(codec.get("name")), codec)
-        return given | {"codec": defaults | codec}
+        section = validate(given | {"codec": defaults | codec})
+        return section.model_copy(update={"codec": section.codec.with_defaults(defaults)})
 
     @field_validator("codec")
     @classmethod
     def _codec_defaults(cls, codec: Codec) -> Codec:
         """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
         defaults = TRAIN.options(codec.name, codec.model_dump(exclude_unset=True))
-        return codec.model_copy(update=defaults)
+        return codec.with_defaults(defaults)
 
     def unrotated(self) -> Self:
         """Return this section with plain blocks in place of rotated 1-bit."""

@@ -21,14 +21,12 @@ Override = tuple[str, Any]
 
 @dataclass(frozen=True)
 class Origin:
-    """The overrides behind a configuration. They do not count when configurations are compared.
+    """What the overrides behind a configuration did. It does not count when configurations are compared.
 
     Attributes:
-        overrides: The overrides that were applied, in their order.
         warnings: The keys that the overrides dropped, as sentences.
     """
 
-    overrides: tuple[Override, ...] = field(default=(), compare=False)
     warnings: tuple[str, ...] = field(default=(), compare=False)
 
 
@@ -84,7 +82,7 @@ def overridden(
         result, warnings = _apply(tree, overrides, bare)
         names = " ".join(f"{key}={value}" for key, value in bare.items())
         warnings.append(f"{names} starts from the defaults, because the earlier keys do not fit ({why})")
-    return result, Origin(tuple(overrides), tuple(warnings))
+    return result, Origin(tuple(warnings))
 
 
 def _apply(

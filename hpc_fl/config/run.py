@@ -23,7 +23,7 @@ class Config(RunSchema):
 
     @property
     def origin(self) -> Origin:
-        """The overrides from which this configuration was made, and the keys that they dropped."""
+        """The keys that the overrides behind this configuration have dropped."""
         return self._origin
 
     def with_origin(self, origin: Origin) -> Config:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Annotated, Any, ClassVar, Literal, Union, get_args
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, ClassVar, Literal, Self, Union, get_args
 
 from pydantic import (
     AfterValidator,
@@ -23,6 +23,12 @@ class Section(BaseModel):
     """A frozen part of a configuration; unknown keys are refused."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    def with_defaults(self, defaults: Mapping[str, Any]) -> Self:
+        """Return a copy with these values, which count as unset, and so yield to a resumed run's."""
+        copy = self.model_copy(update=defaults)
+        copy.model_fields_set.difference_update(defaults)
+        return copy
 
 
 class Named(Section):

@@ -9,28 +9,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from functools import reduce
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from pydantic import ValidationError
 
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
-from hpc_fl.compression.defaults import AUTO_BLOCK
-from hpc_fl.compression.four_bits import is_four_bits
-from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.overrides import is_bare_name
-from hpc_fl.config.run import Config
 from hpc_fl.config.schema import RunSchema
-from hpc_fl.config.section import Named
 
 _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT: Final = 3
 _LAST_FORMAT_WITHOUT_LOOKAHEAD: Final = 5
-_LAST_FORMAT_WITH_RESETTING_NAMES: Final = 7
 
 logger = logging.getLogger(__name__)
 
@@ -74,78 +66,6 @@ def upgrade_config(tree: Mapping[str, Any], source: object = "format", since: in
             value,
         )
     return upgraded
-
-
-def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) -> None:
-    """Give the ``requested`` exchange section of a resume the ``stored`` values that once were the defaults.
-
-    The file that a run was started with then still describes it. Both sections have all their keys.
-    """
-    if (requested["gossip"]["method"], stored["gossip"]["method"]) == ("auto", "choco"):
-        requested["gossip"]["method"] = "choco"
-
-    codec = stored["codec"]
-    if is_four_bits(codec) and is_four_bits(requested["codec"]):  # The long spelling may state its block.
-        requested["codec"] = dict(codec)
-
-    # The default block of 1-bit has changed. A request with a later default continues with the stored block.
-    defaults = [codec | {"block": block} for block in (AUTO_BLOCK, SIGN_BLOCK)]
-    had_earlier_block = codec["name"] == "onebit" and codec["block"] in (None, SIGN_BLOCK)
-    if had_earlier_block and requested["codec"] in defaults:
-        requested["codec"] = dict(codec)
-        if codec["block"] is None:
-            logger.warning(
-                "exchange.codec: the run began with one scale for all signs, and continues with it"
-            )
-
-    # So has the default ratio of top-k under gossip.
-    had_usual_ratio = (
-        stored["topology"] is not None and codec["name"] == "topk" and codec["ratio"] == USUAL_RATIO
-    )
-    if had_usual_ratio and requested["codec"] == codec | {"ratio": GOSSIP_RATIO}:
-        requested["codec"] = dict(codec)
-        logger.warning("exchange.codec: the run began with a ratio of %g, and continues with it", USUAL_RATIO)
-
-
-def earlier_reading(config: Config, stored: Config, first_format: int) -> dict[str, Any]:
-    """Return the ``stored`` sections that a run's release read differently from the settings of ``config``.
-
-    Up to format 7, a bare name reset the other keys of its section, and no schedule cycled the momentum.
-    The command that started such a run must still resume it. The result is by dotted key.
-    """
-    if first_format > _LAST_FORMAT_WITH_RESETTING_NAMES:
-        return {}
-
-    readings: dict[str, Any] = {}
-    for key, value in config.origin.overrides:
-        stored_section = _section(stored, key)
-        current_section = _section(config, key)
-        # A bare name is an override such as strategy=fedadam, which gives only a component's name.
-        if (
-            is_bare_name(key, value)
-            and isinstance(stored_section, Named)
-            and stored_section.name == value
-            and stored_section != current_section
-        ):
-            # The name reset its section, and with it the earlier overrides inside that section.
-            readings = {
-                earlier_key: reading
-                for earlier_key, reading in readings.items()
-                if not f"{earlier_key}.".startswith(f"{key}.")
-            }
-            readings[key] = stored_section.model_dump(mode="json")
-        elif any(f"{key}.".startswith(f"{section}.") for section in readings):
-            readings[key] = value  # A key after the name counted then, too.
-
-    schedule = config.training.schedule
-    if schedule is not None and schedule.cycles_momentum:
-        readings["training.schedule.cycle_momentum"] = False
-    return readings
-
-
-def _section(config: Config, key: str) -> object:
-    """Return the value at a dotted key, or None if there is none."""
-    return reduce(lambda section, name: getattr(section, name, None), key.split("."), cast("object", config))
 
 
 def _name_gossip_method(tree: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The run folder: its files, and the checks for creating it and resuming from it.
+"""The run folder: its files, and the choice and the checks of a folder for a run.
 
 ::
 
@@ -9,15 +9,12 @@
 """
 
 import json
-import logging
 import os
 import re
 import shlex
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from functools import reduce
-from operator import getitem
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -26,34 +23,21 @@ from pydantic import BaseModel
 
 from hpc_fl.checkpoint.migrations import (
     FORMAT,
-    LEGACY_NULL_VALUES,
     infer_format,
     missing_noise,
     require_known_format,
 )
 from hpc_fl.comm.membership_protocol import TICKET_FILE, Ticket
 from hpc_fl.config import Config, dump_config, make_config
-from hpc_fl.config.codecs import CustomCodec
-from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.overrides import set_key
-from hpc_fl.config.split_choice import SplitKind, choose_split
-from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
+from hpc_fl.config.stored import upgrade_config
 from hpc_fl.core.filesystem import is_shared_folder, make_private_folder
 from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.own_files import MODEL_RECORD, OTHER_WEIGHTS, RUN_FILES, is_run_folder
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile, last_record
 from hpc_fl.core.versions import public_command, versions
 from hpc_fl.errors import ConfigError, HpcFlError, few
-
-logger = logging.getLogger(__name__)
-
-_CHANGEABLE_ON_RESUME: Final = (
-    "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
-    "runs", "name", "parallel", "elastic", "deterministic", "accept",
-)  # fmt: skip
-"""Keys that a resumed run may change; the others decide what is computed."""
 
 _MODEL_GUARD: Final = "model_guard"
 
@@ -356,171 +340,6 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
         subject = "run" if name is None else f"run named {name!r}"
         raise ConfigError(f"--resume: no {subject} in {runs}; give its folder with --run-dir")
     return RunDir(max(candidates, key=lambda path: (RunDir(path).last_trained(), path.name)))
-
-
-def as_begun(folder: RunDir, config: Config) -> Config:
-    """Return ``config`` as the release that began the run in ``folder`` read it. Warn of each change."""
-    if not folder.holds_run():
-        return config
-    earlier = earlier_reading(config, folder.kept_config(), folder.facts().get("format", 3))
-    if not earlier:
-        return config
-    tree = config.model_dump(mode="json", exclude=set(unset_division(config)))
-    for key, value in earlier.items():
-        set_key(tree, key.split("."), value)
-        logger.warning("%s: the run in %s began with %s, and continues with it", key, folder.path, value)
-    return make_config(tree)
-
-
-def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
-    """Return the configuration with which to resume the run in ``folder``.
-
-    Automatic choices, such as the executor or the codec, keep their stored values, so that the result is
-    bitwise identical to an uninterrupted run. Only a split replaces the executor, because it needs ``loop``.
-
-    Args:
-        folder: The run folder. If it holds no run, ``config`` is returned unchanged.
-        config: The requested configuration.
-        given: The objects ("model", "data") that are passed from Python this time.
-
-    Raises:
-        ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
-    """
-    if not folder.holds_run():
-        return config
-    if (stored_given := tuple(folder.facts()[GIVEN])) != tuple(given):
-        raise ConfigError(
-            f"--resume: the run in {folder.path} was given {_describe_given(stored_given)} from Python, "
-            f"now {_describe_given(given)}; "
-            "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
-        )
-
-    config = as_begun(folder, config)
-    kept = folder.kept_config()
-    stored = kept.model_dump(mode="json")
-    requested = config.model_dump(mode="json")
-    # Earlier releases stored a default where a setting is now left empty. That is no change by the user.
-    for path, legacy_value in LEGACY_NULL_VALUES.items():
-        was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))  # The key's sections.
-        if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
-            new[path[-1]] = legacy_value
-
-    # Settings that the request leaves open keep the values that the run has chosen.
-    requested["evaluate"]["every"] = config.evaluate.every or _kept_exact(stored["evaluate"]["every"])
-    splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
-    if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
-        stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
-    if config.training.executor == "auto":
-        requested["training"]["executor"] = stored["training"]["executor"]
-        requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
-    requested["parallel"] |= _chosen_split(config, stored["parallel"])
-    if config.comm.move_parties is None:
-        requested["comm"]["move_parties"] = stored["comm"]["move_parties"]
-    # The form of the batches may change, so that a run can follow its notice about them.
-    batches = config.training.batches or stored["training"]["batches"]
-    requested["training"]["batches"] = stored["training"]["batches"] = batches
-    requested["training"]["speeds"] = requested["training"]["speeds"] or stored["training"]["speeds"]
-    if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
-        requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
-    requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
-    keep_earlier_defaults(requested["exchange"], stored["exchange"])
-    feedback_warning = _turn_feedback_off(kept, config, stored["exchange"], requested["exchange"])
-
-    # The names of a site's files may change, and parties that the data define keep their stored number.
-    if config.data.local:
-        requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
-    fingerprint = folder.facts().get(DATA)
-    has_named_parties = isinstance(fingerprint, dict) and NAMED_PARTIES in fingerprint
-    if config.data.local or has_named_parties or counts_parties(config):
-        requested["parties"] = stored["parties"]
-    requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
-
-    _require_same_result(folder, stored, requested)
-    resumed = make_config(requested)
-    if feedback_warning:
-        logger.warning("exchange.error_feedback: the run in %s %s", folder.path, feedback_warning)
-    return resumed
-
-
-def _turn_feedback_off(kept: Config, config: Config, *exchanges: dict[str, Any]) -> str:
-    """Turn error feedback off in ``exchanges``, if a 4-bit run drops it or has done. Return a warning."""
-    feedback = config.exchange.error_feedback
-    drops_residuals = kept.exchange.keeps and feedback.enabled is False
-    # It stays off if the run's first command is repeated, which lacks the key or sets only the decay.
-    stays_off = not kept.exchange.keeps and (feedback.enabled is None or feedback.decay != 1.0)
-    if not kept.exchange.sums_four_bits or not (drops_residuals or stays_off):
-        return ""
-    for exchange in exchanges:
-        exchange["error_feedback"] |= {"enabled": False, "decay": feedback.decay}
-    if drops_residuals:
-        return (
-            "continues without it, so its residuals are dropped (only methods such as SCAFFOLD keep those "
-            "that their server's state needs)"
-        )
-    return "continues without it, so the decay has no effect" if feedback.enabled else ""
-
-
-def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict[str, Any]) -> None:
-    """Raise ConfigError unless each key that decides the result equals its stored value."""
-    fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
-    fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
-    fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
-    for key, values in fixed.items():
-        if values[0] != values[1]:  # The stored value, and the requested one.
-            where, was, new = _first_difference(key, *values)
-            raise ConfigError(
-                f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
-                "change it"
-            )
-
-
-def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account: bool) -> dict[str, Any]:
-    """Return the ``stored`` partition and number of parties, where ``config`` leaves them to the run."""
-    unset = unset_division(config)
-    was = stored["partition"]["name"]
-    if was == "natural" and "partition" in unset:  # The sites of a dictionary became the parties.
-        return {key: stored[key] for key in unset}
-    # Older releases defaulted to dirichlet under DP-SGD too.
-    under_dp = config.training.dp is not None and (was, config.partition.name) == ("dirichlet", "shuffle")
-    if under_dp and (predates_account or "partition" in unset):
-        return {"partition": stored["partition"]}
-    return {}
-
-
-def _chosen_split(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the ``stored`` kind of split and its micro-batches, where ``config`` leaves them to the run."""
-    kind = choose_split(config).kind
-    if kind is SplitKind.UNTRACED:
-        return {}
-    chosen = {"microbatches": config.parallel.microbatches or stored["microbatches"]}
-    if kind is SplitKind.TRY_TRACE:
-        chosen["trace"] = stored["trace"]
-    return chosen
-
-
-def _kept_exact(stored_every: int | None) -> int | None:
-    """Return the default ``evaluate.every`` on resume: a run that has evaluated exactly continues to."""
-    return None if stored_every is None else 1
-
-
-def _chosen_exchange(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the ``stored`` exchange settings that ``config`` leaves for the run to choose."""
-    if isinstance(config.exchange.codec, CustomCodec) and config.exchange.collective == "auto":
-        return {"collective": stored["collective"]}
-    return stored if config.exchange.codec.name == "auto" else {}
-
-
-def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
-    """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
-    # Sections with different names are different components, and are reported whole.
-    if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
-        key = next(key for key in was | new if was.get(key) != new.get(key))
-        return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
-    return path, was, new
-
-
-def _describe_given(given: Sequence[str]) -> str:
-    return " and ".join(f"its own {name}" for name in given) or "neither model nor data"
 
 
 def choose_folder(

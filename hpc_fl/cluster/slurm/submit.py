@@ -14,10 +14,10 @@ from hpc_fl.cluster.slurm.script import SETTINGS, WRITTEN_BY, render
 from hpc_fl.cluster.slurm.submission import Submission
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
-from hpc_fl.config.load import dump_settings
 from hpc_fl.core.outputs import FileSet
 from hpc_fl.core.own_files import require_own
-from hpc_fl.engine.rundir import RunDir, config_for_resume, new_folder
+from hpc_fl.engine.resumed_config import config_for_resume, settings_for_job
+from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import ConfigError, HpcFlError
 
 _OTHER_FOLDER: Final = "or choose another --run-dir"
@@ -135,7 +135,10 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
         HpcFlError: If the files cannot be written.
         ConfigError: If Slurm rejects the job. The previous files are then restored.
     """
-    files = {submission.folder / name / SETTINGS: dump_settings(config) for name, config in runs.items()}
+    files = {}
+    for name, config in runs.items():
+        run = RunDir(submission.folder / name)
+        files[run.path / SETTINGS] = settings_for_job(run, config)
     files[submission.script] = script
     previous_contents = {file: file.read_bytes() for file in files if file.exists()}
     created = {*submission.created, *(folder for file in files for folder in _absent_folders(file.parent))}

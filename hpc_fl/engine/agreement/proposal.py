@@ -19,7 +19,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.yaml_limits import MAX_SIZE, YamlLimitError, check_tree
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.rundir import RunDir, choose_folder, config_for_resume
+from hpc_fl.engine.resumed_config import config_for_resume
+from hpc_fl.engine.rundir import RunDir, choose_folder
 from hpc_fl.errors import ConfigError
 
 

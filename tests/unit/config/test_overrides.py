@@ -1,7 +1,5 @@
 """A bare name keeps the file's keys, and a run says which keys another name drops."""
 
-import json
-
 import pytest
 import torch
 import yaml
@@ -16,7 +14,6 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import load_config, make_config, torch_names
 from hpc_fl.config.load import dump_settings
 from hpc_fl.config.surprises import setting_warnings
-from hpc_fl.errors import ConfigError
 
 STUDY = {
     "data": {"name": "synthetic", "samples": 77},
@@ -79,34 +76,6 @@ def test_an_optimiser_without_a_rate_warns_with_torchs_own(name):
     rate = getattr(torch.optim, name)([torch.zeros(1, 1)]).defaults["lr"]
     assert f"torch's default of {rate:g}." in warnings_of({}, f"training.optimizer={name}")
     assert not warnings_of({}, f"training.optimizer={name}", "training.optimizer.lr=0.1")
-
-
-def test_the_command_that_began_a_run_of_format_7_resumes_it_as_it_began(tmp_path):
-    """In that format, a bare name reset its section, and OneCycleLR left the momentum alone."""
-    schedule = {"name": "OneCycleLR", "max_lr": 0.1, "total_steps": 4}
-    tree = tiny_run(strategy={"name": "fedprox", "mu": 0.5}).model_dump(mode="json")
-    tree["training"]["schedule"] = schedule
-    equal = "strategy.weighting=equal"
-    as_it_was = ["strategy={name: fedprox}", equal, "training.schedule.cycle_momentum=false"]
-
-    def train(name, *overrides):
-        config = make_config(tree, overrides)
-        return hpc_fl.train(config, transport=solo(), run_dir=tmp_path / name, resume=True).model.state_dict()
-
-    train("run", *as_it_was, "rounds=2")
-    with pytest.raises(ConfigError, match="start a new run"):
-        train("run", "strategy=fedprox", equal)
-    stored = tmp_path / "run" / "config.yaml"
-    versions = tmp_path / "run" / "versions.json"
-    earlier = yaml.safe_load(stored.read_text()) | {"format": 7}
-    del earlier["training"]["schedule"]["cycle_momentum"]
-    stored.write_text(yaml.safe_dump(earlier))
-    versions.write_text(json.dumps(json.loads(versions.read_text()) | {"format": 7}))
-    with pytest.raises(ConfigError, match=r"strategy\.mu: got 0\.7"):
-        train("run", "strategy=fedprox", equal, "strategy.mu=0.7")
-    train("run", "strategy=fedprox", equal, "rounds=3")
-    resumed = train("run", "strategy=fedprox", equal)
-    torch.testing.assert_close(resumed, train("whole", *as_it_was), rtol=0, atol=0)
 
 
 def test_a_run_records_the_keys_that_were_dropped(tmp_path):

@@ -1,0 +1,205 @@
+"""The configuration of a resumed run: a key that the user has not set takes its stored value."""
+
+import logging
+from collections.abc import Sequence
+from typing import Any, Final
+
+from pydantic import BaseModel
+
+from hpc_fl.config import Config, make_config
+from hpc_fl.config.codecs import CustomCodec
+from hpc_fl.config.data import counts_parties, unset_division
+from hpc_fl.config.load import dump_settings
+from hpc_fl.config.scopes import leaves
+from hpc_fl.config.section import Named
+from hpc_fl.config.split_choice import SplitKind, choose_split
+from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
+from hpc_fl.errors import ConfigError, few
+
+logger = logging.getLogger(__name__)
+
+_CHANGEABLE_ON_RESUME: Final = (
+    "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
+    "runs", "name", "parallel", "elastic", "deterministic", "accept",
+)  # fmt: skip
+"""Keys that a resumed run may change; the others decide what is computed."""
+_OF_THIS_START: Final = ("comm", "device", "elastic", "parallel", "runs")
+"""Keys that describe where and how the ranks run. Those of an earlier start may not suit this one."""
+
+
+def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
+    """Return the configuration with which to resume the run in ``folder``.
+
+    Unset keys and automatic choices, such as the executor or the codec, keep their stored values, so that the
+    result is bitwise identical to an uninterrupted run. Only a split replaces the executor, by ``loop``.
+
+    Args:
+        folder: The run folder. If it holds no run, ``config`` is returned unchanged.
+        config: The requested configuration.
+        given: The objects ("model", "data") that are passed from Python this time.
+
+    Raises:
+        ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
+    """
+    if not folder.holds_run():
+        return config
+    if (stored_given := tuple(folder.facts()[GIVEN])) != tuple(given):
+        raise ConfigError(
+            f"--resume: the run in {folder.path} was given {_describe_given(stored_given)} from Python, "
+            f"now {_describe_given(given)}; "
+            "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
+        )
+
+    kept = folder.kept_config()
+    stored = kept.model_dump(mode="json")
+    requested = _with_stored_values(config, kept)
+    unchanged = _kept_choices(config, requested)
+
+    # Settings that the request leaves open keep the values that the run has chosen.
+    requested["evaluate"]["every"] = requested["evaluate"]["every"] or _kept_exact(
+        stored["evaluate"]["every"]
+    )
+    splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
+    if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
+        stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
+    if config.training.executor == "auto":
+        requested["training"]["executor"] = stored["training"]["executor"]
+        requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
+    requested["parallel"] |= _chosen_split(config, stored["parallel"])
+    if config.comm.move_parties is None:
+        requested["comm"]["move_parties"] = stored["comm"]["move_parties"]
+    # The form of the batches may change, so that a run can follow its notice about them.
+    batches = config.training.batches or stored["training"]["batches"]
+    requested["training"]["batches"] = stored["training"]["batches"] = batches
+    requested["training"]["speeds"] = requested["training"]["speeds"] or stored["training"]["speeds"]
+    if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
+        requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
+    requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
+    feedback_warning = _turn_feedback_off(kept, config, stored["exchange"], requested["exchange"])
+
+    # The names of a site's files may change, and parties that the data define keep their stored number.
+    if config.data.local:
+        requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
+    fingerprint = folder.facts().get(DATA)
+    has_named_parties = isinstance(fingerprint, dict) and NAMED_PARTIES in fingerprint
+    if config.data.local or has_named_parties or counts_parties(config):
+        requested["parties"] = stored["parties"]
+
+    _require_same_result(folder, stored, requested)
+    resumed = make_config(requested)
+    if unchanged:
+        logger.warning("the run in %s keeps what this start does not set: %s", folder.path, few(unchanged))
+    if feedback_warning:
+        logger.warning("exchange.error_feedback: the run in %s %s", folder.path, feedback_warning)
+    return resumed
+
+
+def settings_for_job(folder: RunDir, config: Config) -> str:
+    """Return the settings file of a later job. It sets every key, so it needs the stored values."""
+    if folder.holds_run():
+        config = make_config(_with_stored_values(config, folder.kept_config()))
+    return dump_settings(config)
+
+
+def _with_stored_values(config: Config, kept: Config) -> dict[str, Any]:
+    """Return the nested keys of ``config``, with the value of ``kept`` for each that the user has not set."""
+    requested = config.model_dump(mode="json")
+    stored = kept.model_dump(mode="json")
+    filled: dict[str, Any] = _filled(config, requested, stored)
+    filled |= {key: stored[key] for key in unset_division(config)}
+    filled |= {key: requested[key] for key in _OF_THIS_START}
+    filled["training"]["executor"] = config.training.executor
+    if config.exchange.codec.name == "auto":  # The stored keys belong to the codec that the run has chosen.
+        filled["exchange"] = requested["exchange"]
+    return filled
+
+
+def _filled(value: object, requested: Any, stored: Any) -> Any:
+    """Return ``requested``, the dump of ``value``, with its sections' unset keys from ``stored``."""
+    if isinstance(value, tuple) and isinstance(stored, list) and len(value) == len(stored):
+        return list(map(_filled, value, requested, stored))
+    if not isinstance(value, BaseModel) or not isinstance(stored, dict):
+        return requested
+    if isinstance(value, Named) and requested.get("name") != stored.get("name"):  # It is another component.
+        return requested
+    filled = stored | requested
+    for key in type(value).model_fields.keys() & stored.keys() & requested.keys():
+        is_set = key in value.model_fields_set
+        filled[key] = _filled(getattr(value, key), requested[key], stored[key]) if is_set else stored[key]
+    return filled
+
+
+def _kept_choices(config: Config, filled: dict[str, Any]) -> list[str]:
+    """Return the stored settings in ``filled`` that a user may have left out in order to change them."""
+    asked = config.model_dump(mode="json")
+    sections = ("rounds", "max_failed_rounds", "stop", "accept", "checkpoint", "telemetry", "trace")
+    before, after = (leaves({key: tree[key] for key in sections}) for tree in (asked, filled))
+    return [f"{key}={value}" for key, value in after.items() if value != before.get(key)]
+
+
+def _turn_feedback_off(kept: Config, config: Config, *exchanges: dict[str, Any]) -> str:
+    """Turn error feedback off in ``exchanges``, if a 4-bit run drops it or has done. Return a warning."""
+    feedback = config.exchange.error_feedback
+    drops_residuals = kept.exchange.keeps and feedback.enabled is False
+    # It stays off if the run's first command is repeated, which lacks the key or sets only the decay.
+    stays_off = not kept.exchange.keeps and (feedback.enabled is None or feedback.decay != 1.0)
+    if not kept.exchange.sums_four_bits or not (drops_residuals or stays_off):
+        return ""
+    for exchange in exchanges:
+        exchange["error_feedback"] |= {"enabled": False, "decay": feedback.decay}
+    if drops_residuals:
+        return (
+            "continues without it, so its residuals are dropped (only methods such as SCAFFOLD keep those "
+            "that their server's state needs)"
+        )
+    return "continues without it, so the decay has no effect" if feedback.enabled else ""
+
+
+def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict[str, Any]) -> None:
+    """Raise ConfigError unless each key that decides the result equals its stored value."""
+    fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
+    fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
+    fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
+    for key, values in fixed.items():
+        if values[0] != values[1]:  # The stored value, and the requested one.
+            where, was, new = _first_difference(key, *values)
+            raise ConfigError(
+                f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
+                "change it"
+            )
+
+
+def _chosen_split(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``stored`` kind of split and its micro-batches, where ``config`` leaves them to the run."""
+    kind = choose_split(config).kind
+    if kind is SplitKind.UNTRACED:
+        return {}
+    chosen = {"microbatches": config.parallel.microbatches or stored["microbatches"]}
+    if kind is SplitKind.TRY_TRACE:
+        chosen["trace"] = stored["trace"]
+    return chosen
+
+
+def _kept_exact(stored_every: int | None) -> int | None:
+    """Return the default ``evaluate.every`` on resume: a run that has evaluated exactly continues to."""
+    return None if stored_every is None else 1
+
+
+def _chosen_exchange(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``stored`` exchange settings that ``config`` leaves for the run to choose."""
+    if isinstance(config.exchange.codec, CustomCodec) and config.exchange.collective == "auto":
+        return {"collective": stored["collective"]}
+    return stored if config.exchange.codec.name == "auto" else {}
+
+
+def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
+    """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
+    # Sections with different names are different components, and are reported whole.
+    if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
+        key = next(key for key in was | new if was.get(key) != new.get(key))
+        return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
+    return path, was, new
+
+
+def _describe_given(given: Sequence[str]) -> str:
+    return " and ".join(f"its own {name}" for name in given) or "neither model nor data"
