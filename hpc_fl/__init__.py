@@ -113,6 +113,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted(__all__)
-
-
-import_module("hpc_fl.released")  # makes the names of earlier releases importable

@@ -45,14 +45,6 @@ class RandomK(RandomKSpec, KernelCodec):
     seed: int = 0
     round_: int = 0
 
-    def __post_init__(self) -> None:
-        if not isinstance(self.unbiased, bool | np.bool_):  # Older callers pass seed before unbiased.
-            seed = self.unbiased
-            unbiased = bool(self.seed)
-            object.__setattr__(self, "seed", seed)
-            object.__setattr__(self, "unbiased", unbiased)
-        super().__post_init__()
-
     def at(self, round_: int, party_id: int) -> Self:
         return replace(self, round_=round_)
 

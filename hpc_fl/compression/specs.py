@@ -13,7 +13,6 @@ from pydantic import Field
 
 from hpc_fl.compression.limits import MAX_META, ValidatedOptions, WarmUp
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, nearest_block
-from hpc_fl.compression.nearest_blocks import SIGN_BLOCK as SIGN_BLOCK  # noqa: PLC0414 - a released name
 from hpc_fl.core.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 from hpc_fl.errors import CodecError
 

@@ -40,10 +40,10 @@ from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Identity, OneBit, Payload, QTopK, TopK
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array, backend_of, on_device
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.compression.reading import Reading
 from hpc_fl.compression.rotation import Rotation
 from hpc_fl.compression.sections import sections_of
-from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.multidevice import parts_of, place_like
 from hpc_fl.core.norms import dot

@@ -13,8 +13,8 @@ from hpc_fl.compression import OneBit, Payload
 from hpc_fl.compression.arrays import as_tensor, move_all_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.device import download
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.compression.reading import require, require_scales, validated_parts, validation_site
-from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.errors import WireError
 from hpc_fl.gossip.encoded import IncomingPayloads

@@ -13,7 +13,11 @@ from hpc_fl.models.resnet import resnet18
 from hpc_fl.models.towers import Towers, towers
 from hpc_fl.models.transformer import transformer
 
+Ensemble = EnsembleModule
+"""The module of a run with ``strategy: ensemble``. ``Ensemble.load`` reads its file."""
+
 __all__ = [
+    "Ensemble",
     "EnsembleModule",
     "Towers",
     "cnn",

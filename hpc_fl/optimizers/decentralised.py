@@ -66,8 +66,6 @@ class DecentralisedOptimizer(LocalOptimizer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.strategy is None:  # None was the default of the first release
-            self.strategy = DPSGD()
         topology = self.topology
         model = self.model
         ledger = self.ledger

@@ -142,8 +142,6 @@ class LocalOptimizer(PerStep):
     ledger: Ledger = field(default_factory=Ledger)
 
     def __post_init__(self) -> None:
-        if self.ledger is None:  # None was the default of the first release
-            self.ledger = Ledger()
         self._transport = transport_of(self.comm)
         super().__init__(self.model, self.transforms, self._transport.rank)
         model = self.model

@@ -27,7 +27,7 @@ from hpc_fl.gossip.drift import DriftWatch
 from hpc_fl.gossip.rules import RULES, GossipRun
 from hpc_fl.gossip.topology import Topology
 from hpc_fl.gossip.training import FEW_STEPS, Choice, TrainingMixers, choose, warnings_of
-from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
+from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 
 _PLAIN: Final = "mixer"
@@ -74,7 +74,7 @@ class NeighbourGossip:
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
-        self.strategy = strategy = legacy.adapt_gossip_strategy(strategy)
+        self.strategy = strategy
         self._rank = transport.rank
         self._rows = allocate_mixed_buffers(self.strategy, params, 1)
         self._statistics = params.new_empty(0) if statistics is None else statistics.clone()

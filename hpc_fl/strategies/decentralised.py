@@ -17,7 +17,6 @@ from hpc_fl.core.state import PartyStates
 from hpc_fl.errors import TopologyError
 from hpc_fl.gossip.topology import Rule, Schedule, Topology, push_sum
 from hpc_fl.gossip.topology.rounding import with_exact_sums
-from hpc_fl.strategies.legacy import DecentralisedNames
 from hpc_fl.strategies.specs import StrategySpec
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
@@ -66,7 +65,7 @@ class Own:
         return self.mixed[MODEL]
 
 
-class Decentralised(StrategySpec, DecentralisedNames):
+class Decentralised(StrategySpec):
     """The base class of gossip strategies. By default a party adds its local update, then mixes its model.
 
     Attributes:

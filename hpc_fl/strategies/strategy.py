@@ -17,7 +17,6 @@ from torch import Tensor
 
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.strategies.legacy import AgreedNames
 from hpc_fl.strategies.specs import StrategySpec, Weighting
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import Received, StepHook, Trained
@@ -28,7 +27,7 @@ Scalars also appear in each round's record.
 """
 
 
-class Averaging(StrategySpec, AgreedNames, ABC):
+class Averaging(StrategySpec, ABC):
     """The base class of strategies that average the parties' updates.
 
     Attributes:

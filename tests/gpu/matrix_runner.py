@@ -64,7 +64,7 @@ def run_leg(case, changes, folder, *, one_round=False, backward_threads=True, **
         result = session.run(signals)
         at_end = state_devices(session)
         session.close()
-        return Leg(result, first_round, session.site.model.device, at_start, at_end)
+        return Leg(result, first_round, session.context.model.device, at_start, at_end)
 
     return run_ranks(case.ranks, work, timeout=300)
 

@@ -53,7 +53,7 @@ def test_local_training_never_blocks(executor, training, tmp_path):
     session = session_of(case, tmp_path, 3, model=with_unused_parameter)
     session.federation.step()
     with standin.record() as activity:
-        trained = list(session.site.executor.train([0, 1], session.federation.params, 1))
+        trained = list(session.context.executor.train([0, 1], session.federation.params, 1))
     session.close()
     assert sum(one.steps.sum() for one in trained) == 6
     assert len(activity.syncs) == 0, str(activity.syncs)

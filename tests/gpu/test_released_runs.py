@@ -3,11 +3,11 @@
 import shutil
 
 import pytest
-from hpc_fl.session import Session
 from support.released_runs import expected_scores
 
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.engine.session import Session
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.every_case]
 

@@ -72,7 +72,7 @@ def start(folder, factory, parallel, ranks=1, **training):
     def work(transport):
         session = Session(chosen, transport, model=factory, run_dir=folder)
         session.close()
-        return session.site.model.module.state_dict()
+        return session.context.model.module.state_dict()
 
     return run_ranks(ranks, work, timeout=300)[0]
 

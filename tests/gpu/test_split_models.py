@@ -144,7 +144,7 @@ def test_ranks_keep_only_their_own_large_buffers_and_match_the_cpu(tmp_path):
         session = Session(
             config(parallel=parallel), transport, model=with_large_buffers, run_dir=tmp_path / "a"
         )
-        return [name for name, buffer in session.site.model.module.named_buffers() if buffer.is_meta]
+        return [name for name, buffer in session.context.model.module.named_buffers() if buffer.is_meta]
 
     assert run_ranks(2, absent) == [["2.weight", "4.queue"], ["1.weight"]]
     train(tmp_path / "split", 2, with_large_buffers, parallel=parallel, rounds=1, training=MOMENTUM)
@@ -239,7 +239,7 @@ def test_a_split_that_saves_less_memory_than_expected_warns(tmp_path, parallel, 
     def build():
         return nn.Sequential(nn.Linear(5, 256), layer(), layer(), nn.Linear(256, 3))
 
-    site = Session(config(parallel=parallel), solo(), model=build, run_dir=tmp_path / "run").site
+    site = Session(config(parallel=parallel), solo(), model=build, run_dir=tmp_path / "run").context
     assert warning in " ".join(site.remarks())
 
 

@@ -106,7 +106,7 @@ def test_each_rank_loads_only_its_own_layers_with_the_values_of_rank_zero(tmp_pa
     def work(transport):
         local.rank = transport.rank
         chosen = config(parallel={"party_ranks": 2})
-        model = Session(chosen, transport, model=build, run_dir=tmp_path / "run").site.model
+        model = Session(chosen, transport, model=build, run_dir=tmp_path / "run").context.model
         assert (model.values == 0.5).all()
         return [str(layer.weight.device) for layer in model.module]
 
@@ -129,7 +129,7 @@ def test_a_factory_that_cannot_be_deferred_trains_with_a_warning(tmp_path):
     [({"device": "cpu"}, "2 different devices"), ({"training": {"executor": "vmap"}}, "training.executor")],
 )
 def test_shards_that_cannot_act_are_reported(tmp_path, settings, reason):
-    site = Session(config(parallel={"shards": 2}, **settings), solo(), run_dir=tmp_path / "run").site
+    site = Session(config(parallel={"shards": 2}, **settings), solo(), run_dir=tmp_path / "run").context
     (warning,) = (line for line in site.remarks() if "parallel.shards has no effect" in line)
     assert reason in warning
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import hpc_fl.tables
 from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -22,13 +23,13 @@ def write_table(path: Path, columns: Mapping[str, Any], *, header: bool = True) 
 
 def fitted(
     folder: Path, *tables: Mapping[str, Any], **options: Any
-) -> tuple[data.LocalData, data.Preprocessor]:
+) -> tuple[data.LocalData, hpc_fl.tables.Preprocessor]:
     """Preprocess the tables, which are the parties 0, 1, ..., without holding out a row."""
     for number, table in enumerate(tables):
         write_table(folder / f"{number}.csv", table)
-    dataset = data.files(str(folder / "[0-9].csv"), prepare="auto", holdout=0.0, **options)
+    dataset = hpc_fl.tables.files(str(folder / "[0-9].csv"), prepare="auto", holdout=0.0, **options)
     assert dataset.unprepared is not None
-    prepared: tuple[data.LocalData, data.Preprocessor] = dataset.unprepared().alone(complete=True)
+    prepared: tuple[data.LocalData, hpc_fl.tables.Preprocessor] = dataset.unprepared().alone(complete=True)
     return prepared
 
 

@@ -49,7 +49,7 @@ def law_a_model_in_stages_is_the_same_model(transport: Transport, folder: Path) 
         settings = SMALL | changes
         staged = run(transport, folder / name, **settings, parallel=divided)
         alone = run(solo(), folder / f"{name}-{transport.rank}", **settings)
-        found, expected = (session.site.model.module.state_dict() for session in (staged, alone))
+        found, expected = (session.context.model.module.state_dict() for session in (staged, alone))
         torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
 
 

@@ -40,7 +40,7 @@ def law_weights_are_those_of_the_undivided_model(transport: Transport, folder: P
     for name, loss in losses.items():
         changes = VERTICAL | {"training": {**VERTICAL["training"], "loss": name}}
         session = Session(config(**changes), transport, run_dir=folder / name)
-        layer = session.site.model.module.get_submodule("1")
+        layer = session.context.model.module.get_submodule("1")
         weight, bias = (
             parameter.detach().double().clone().requires_grad_() for parameter in layer.parameters()
         )
@@ -68,10 +68,10 @@ def law_only_activations_and_their_gradients_are_sent(transport: Transport, fold
     """A step sends 8 bytes for each output of each sample to the label owner, and as much back."""
     session = Session(config(**VERTICAL), transport, run_dir=folder / "run")
     samples = len(session.parties.store[session.parties.store.party_ids[0]][1])
-    session.site.ledger.take()
+    session.context.ledger.take()
     session.federation.step()
     sent = 8 * 2 * samples * (1 if transport.rank else transport.size - 1)
-    assert session.site.ledger.take() == {"activations": sent}
+    assert session.context.ledger.take() == {"activations": sent}
     session.close()
 
 

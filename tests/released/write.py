@@ -1,9 +1,8 @@
 """Write what a release offered into tests/released/COMMIT: `python tests/released/write.py COMMIT [RUNS]`.
 
-interface.pyi        packages as classes, their dots doubled: what `__all__`, `X as X`, README and docs name
+interface.pyi        packages as classes, their dots doubled: what the API reference, guides and examples name
 commands.txt         command lines with every option, and those of the documentation
 configurations.yaml  every key and every value, and the files of configs/
-modules.txt          the name of every module
 train.sbatch         the job script that users copy
 examples/            docs/examples as they were
 runs.tar.gz          the contents of the folder RUNS, if that is given
@@ -26,31 +25,26 @@ import griffe
 
 HERE: Final = Path(__file__).resolve().parent
 _IMPORTS: Final = re.compile(r"^from (hpc_fl[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
-_MENTIONS: Final = re.compile(r"`(hpc_fl[\w.]*)\.(\w+)[`(]")
-
-
-def modules(root: Path) -> dict[str, Path]:
-    """Return the files of the release at `root`, by module name."""
-    return {
-        ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
-        for path in sorted(root.joinpath("hpc_fl").rglob("*.py"))
-    }
+_MENTIONS: Final = re.compile(r"\bhpc_fl(?:\.\w+)+")
+_API_PAGES: Final = re.compile(r"reference/api/(\S+)\.md")
 
 
 def offered(root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the (module, name) pairs that the release at `root` offers."""
-    for module, path in modules(root).items():
-        for node in ast.walk(ast.parse(path.read_text())):
+    """Yield the (module, name) pairs that the manual of the release at `root` shows."""
+    for module in _API_PAGES.findall(root.joinpath("mkdocs.yml").read_text()):
+        path = root / module.replace(".", "/")
+        source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+        for node in ast.walk(ast.parse(source.read_text())):
             if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
                 yield from ((module, name) for name in ast.literal_eval(node.value))
-            if isinstance(node, ast.ImportFrom) and path.name == "__init__.py":
-                yield from ((module, a.name) for a in node.names if a.asname == a.name)
-    for path in sorted([*root.glob("*.md"), *root.joinpath("docs").rglob("*.*")]):
-        if path.suffix in (".md", ".py"):
+    for path in sorted([root / "README.md", *root.joinpath("docs").rglob("*.*")]):
+        if path.suffix in (".md", ".py") and path.parent.name != "tools" and path.stem != "older-releases":
             text = path.read_text()
             for module, names in _IMPORTS.findall(text):
                 yield from ((module, name) for name in re.findall(r"\w+", names) if name != "as")
-            yield from _MENTIONS.findall(text)
+            for mention in _MENTIONS.findall(text):  # Each part may be the name, and those before it its module.
+                parts = mention.split(".")
+                yield from ((".".join(parts[:end]), parts[end]) for end in range(1, len(parts)))
 
 
 def interface(root: Path) -> str:
@@ -64,10 +58,11 @@ def interface(root: Path) -> str:
     for module, name in sorted(set(offered(root))):
         try:
             definition = package[f"{module}.{name}".removeprefix("hpc_fl.")]
+            is_member = not definition.parent.is_module
             definition = definition.final_target if definition.is_alias else definition
         except (KeyError, griffe.AliasResolutionError):
             continue  # of another package, or a word of the text
-        if definition.is_module:
+        if definition.is_module or is_member:
             continue
         if module != previous_module:
             lines.append(f"class {module.replace('.', '__')}:")
@@ -149,7 +144,6 @@ def main(commit: str, runs: str | None = None) -> None:
         shutil.copytree(root / "docs" / "examples", folder / "examples", ignore=ignored)
         shutil.copy(root / "slurm" / "train.sbatch", folder)
         folder.joinpath("interface.pyi").write_text(interface(root))
-        folder.joinpath("modules.txt").write_text("".join(f"{name}\n" for name in sorted(modules(root))))
         # The release itself says what it takes.
         command = [sys.executable, str(HERE / "write_settings.py"), str(folder)]
         subprocess.run(command, cwd=root, check=True, env=os.environ | {"PYTHONPATH": str(root)})

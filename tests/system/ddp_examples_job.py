@@ -27,7 +27,6 @@ import hpc_fl
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples" / "ddp"
 RELEASED = ROOT / "tests" / "released"
-LAST_RELEASE = "0d6498c9"
 
 
 def run(script, *arguments):
@@ -56,23 +55,23 @@ def with_and_without_residuals(script, checkpoint):
 
 
 def released():
-    """Run the examples of earlier releases as they were, unless today's is the same file.
+    """Run the last release's examples, unless today's is the same file, and the writers of old checkpoints.
 
     The framework examples take an output folder.
     """
     printed = {}
-    for script in sorted(RELEASED.glob("*/examples/ddp/*.py")):
+    for script in sorted([*RELEASED.glob("*/examples/ddp/*.py"), *RELEASED.glob("*/writers/*.py")]):
         today = EXAMPLES / script.name
         if today.exists() and today.read_text() == script.read_text():
             continue
-        name = f"{script.parents[2].name}/{script.stem}"
+        name = f"{script.relative_to(RELEASED).parts[0]}/{script.stem}"
         printed[name] = run(script, *([name] if script.stem.startswith("with_") else []))
     return printed
 
 
 def resumed_from_released(name, checkpoint):
-    """Resume today's example from a checkpoint of the class that the last release had users copy."""
-    return run(EXAMPLES / f"{name}.py", f"{name}/from_released", f"{LAST_RELEASE}/{name}/{checkpoint}")
+    """Resume today's example from a checkpoint of the class that 0d6498c9 had users copy."""
+    return run(EXAMPLES / f"{name}.py", f"{name}/from_released", f"0d6498c9/{name}/{checkpoint}")
 
 
 def train(wrap):

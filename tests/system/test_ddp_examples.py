@@ -20,7 +20,6 @@ def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ddp")
     with only_expected_warnings(folder) as expected:
         expected.append("residuals add 3.0 model sizes")  # Lightning's example keeps all, to resume exactly.
-        expected.append("which slows Adam down")  # A released example has top-k 1% under Adam.
         code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
         assert code == 0, output
     return folder
@@ -53,8 +52,8 @@ def test_the_tutorial_quotes_its_script():
     assert all(line.strip() in script for block in blocks for line in block.splitlines())
 
 
-def test_ddp_examples_of_earlier_releases_still_run(results):
-    assert float(re.search(r"accuracy (\S+),", results["released"]["ae29da1e/train"])[1]) > 0.85
+def test_released_ddp_examples_still_run(results):
+    assert results["released"]
     for printed in results["released"].values():
         sent, uncompressed = byte_counts(printed)
         assert 0 < sent < 0.15 * uncompressed

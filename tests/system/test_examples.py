@@ -11,13 +11,10 @@ import torch
 from safetensors.torch import load_file
 from support import instruction_example
 from support.jobs import ROOT, mpirun
-from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
     BertConfig,
     BertForSequenceClassification,
     BertTokenizer,
-    GPT2Config,
-    GPT2LMHeadModel,
 )
 
 EXAMPLES = ROOT / "docs" / "examples"
@@ -121,16 +118,6 @@ def test_fine_tuning_trains_only_the_upper_layer_of_a_pretrained_model(tmp_path:
     assert {name.split(".")[3] for name in changed if name.startswith("bert.encoder.")} == {"4"}
 
 
-def make_writer(folder: Path) -> None:
-    """A small language model and its tokenizer, in a folder as from the Hub."""
-    words = {"?": 0, "the": 1, "a": 2, "is": 3}
-    tokenizer = Tokenizer(models.WordLevel(words, unk_token="?"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    config = GPT2Config(vocab_size=len(words), n_positions=128, n_embd=64, n_layer=1, n_head=2)
-    GPT2LMHeadModel(config).save_pretrained(folder)
-    tokenizer.save(str(folder / "tokenizer.json"))
-
-
 @pytest.mark.slow
 def test_instruction_tuning_ends_with_an_adapter_that_has_the_reported_loss(tmp_path: Path) -> None:
     words = [str(instruction_example.SCRIPT), *instruction_example.prepare(tmp_path)]
@@ -161,35 +148,33 @@ RUN_ELSEWHERE = ("with_flower.py", "islands.py", "llama_parties.py")
 
 
 @pytest.mark.slow
-def test_examples_of_earlier_releases_still_run(tmp_path: Path, silent) -> None:
-    """As they were, all in one job. Those that are the same today have been run above, or by test_run.
+def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
+    """As they were, all in one job. Those that are the same today have their own tests.
 
     Those that need torchrun are in test_ddp_examples and test_islands. Flower's app does not use hpc_fl.
     """
     make_pretrained(tmp_path / "model")
-    arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}
-    make_writer(tmp_path / "writer")
-    arguments["language.py"] = [f",{tmp_path / 'writer'},--lora"]
-    instructions = ",".join(["", *instruction_example.prepare(tmp_path)])
+    arguments = {
+        "per_step_gossip.py": ["", ",allreduce"],
+        "pretrained.py": [f",{tmp_path / 'model'}"],
+        "language.py": [",".join(["", *instruction_example.prepare(tmp_path)])],
+        "language_sites.py": [",written-sites"],
+        "sample_data.py": [",written-samples,--samples,2"],
+    }
     silent.append(LATE_PIXEL)
-    changed = []
-    seen = set()
-    for folder in sorted(RELEASED.glob("*/examples")):
-        for file in sorted(one for one in folder.rglob("*.*") if one.suffix in (".py", ".yaml")):
-            today = EXAMPLES / file.relative_to(folder)
-            unchanged = today.exists() and without_prose(today) == without_prose(file)
-            # Releases may share a script. A configuration also depends on the code beside it.
-            version = without_prose(file) if file.suffix == ".py" else file
-            runs_elsewhere = file.parent.name == "ddp" or file.name in RUN_ELSEWHERE
-            if not unchanged and not runs_elsewhere and version not in seen:
-                seen.add(version)
-                tunes = file.name == "language.py" and "--lora" not in version  # as since 0.3.0
-                calls = [instructions] if tunes else arguments.get(file.name, [""])
-                changed += [f"{file}{more}" for more in calls]
-    output = start([str(RELEASED / "run_examples.py"), *changed], tmp_path)
-    found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
-    assert found.keys() >= {one for one in changed if "per_step" in one}, output
-    assert all(float(accuracy) > 0.8 for call, accuracy in found.items() if instructions not in call), output
+    (folder,) = RELEASED.glob("*/examples")
+    calls = []
+    for file in sorted(path for path in folder.rglob("*.*") if path.suffix in (".py", ".yaml")):
+        today = EXAMPLES / file.relative_to(folder)
+        is_unchanged = today.exists() and without_prose(today) == without_prose(file)
+        if not (is_unchanged or file.parent.name == "ddp" or file.name in RUN_ELSEWHERE):
+            calls += [f"{file}{more}" for more in arguments.get(file.name, [""])]
+    output = start([str(RELEASED / "run_examples.py"), *calls], tmp_path, ranks=1)
+    accuracies = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
+    assert accuracies.keys() >= {call for call in calls if "per_step" in call}, output
+    assert all(float(accuracy) > 0.8 for call, accuracy in accuracies.items() if "language" not in call), (
+        output
+    )
 
 
 @pytest.mark.slow

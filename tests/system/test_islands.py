@@ -9,7 +9,10 @@ import pytest
 from support.jobs import ROOT, mpirun, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
-RELEASED = ROOT / "tests" / "released" / "47aaa50f" / "examples"
+RELEASED = ROOT / "tests" / "released" / "852a45d3" / "examples"
+EXAMPLES_BY_TEXT = {
+    (folder / "islands.py").read_text(): folder for folder in (RELEASED, ROOT / "docs" / "examples")
+}
 LOSS_LINE = r"round (\d+), party (\d) with \d+ rows: loss (\d+\.\d{6})"
 
 
@@ -22,7 +25,7 @@ def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):
 
 @pytest.mark.usefixtures("silent")
 @pytest.mark.every_case
-@pytest.mark.parametrize("examples", [ROOT / "docs" / "examples", RELEASED], ids=["today", "released"])
+@pytest.mark.parametrize("examples", EXAMPLES_BY_TEXT.values(), ids=lambda folder: folder.parent.name)
 def test_example_trains_fsdp2_islands_under_torchrun(examples):
     code, output = torchrun(4, examples / "islands.py", "fsdp", seconds=600)
     assert code == 0, output

@@ -33,7 +33,6 @@ from hpc_fl.engine.rounds.start_ahead import StartAhead, Train
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.strategies import legacy
 from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift
 from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
@@ -142,7 +141,6 @@ class GlobalModelRounds(Rounds):
             self._hosted = self.hosted
         else:
             self._hosted = frozenset(self.hosted)
-        self.strategy = legacy.adapt_global_strategy(self.strategy)
         self._server_state = self._initial_server_state()
         self._party_state: PartyStates = {}
         self._rollback = self.registry.rollback

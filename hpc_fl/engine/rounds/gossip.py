@@ -31,7 +31,6 @@ from hpc_fl.exchange.gossip import LocalTotals
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.outbox import all_finite, finite_rows
 from hpc_fl.gossip.drift import DriftWatch, warn_of_drift
-from hpc_fl.strategies import legacy
 from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, allocate_mixed_buffers
 from hpc_fl.training.context import round_of, with_round
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Scores
@@ -94,7 +93,6 @@ class GossipRounds(Rounds):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.strategy = legacy.adapt_gossip_strategy(self.strategy)
         model = self.model
         # The flat model is laid out as [shared parameters | personal parameters | BatchNorm statistics]. The
         # first part ends at ``model.shared``, and the second at ``model.trainable``.

@@ -37,7 +37,6 @@ from hpc_fl.elastic.rescue import remove_rescues
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_context, make_rounds
-from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
@@ -397,11 +396,6 @@ class Session:
         elif self.context.world.rank == 0:
             earlier_records = JsonlFile(self._folder.metrics)
             self.federation.records.sent = sum(record.get("bytes_total", 0) for record in earlier_records)
-
-    @property
-    def site(self) -> RunContext:
-        """``context``, under its name in earlier releases."""
-        return self.context
 
     @property
     def folder(self) -> Path:

@@ -41,7 +41,6 @@ from hpc_fl.optimizers.diloco.words import DILOCO
 
 T = TypeVar("T")
 
-_LOGGER: Final = "hpc_fl.optimizers.elastic_diloco"  # Users' logging settings name the released path.
 _OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend", "offload")
 
 
@@ -312,7 +311,7 @@ class ElasticDiLoCo(DiLoCo):
             text = f"DiLoCo: continuing without {listed(lost)} from the commit of step {located.choice.round}"
             if located.choice.dropped:
                 text += f"; the error-feedback residuals of {listed(located.choice.dropped)} are dropped"
-            print_and_log(_LOGGER, logging.WARNING, text)
+            print_and_log(__name__, logging.WARNING, text)
 
     def _stop(self, ended: RunEndedError) -> NoReturn:
         """Leave the run, roll back to the last commit, and end the script."""

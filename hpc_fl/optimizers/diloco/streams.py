@@ -34,8 +34,7 @@ from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
 from hpc_fl.training.context import with_round
 
-# Users' logging settings name the released path.
-logger = logging.getLogger("hpc_fl.optimizers.island_streams")
+logger = logging.getLogger(__name__)
 
 
 class OuterState(NamedTuple):

@@ -84,12 +84,12 @@ _LIBRARIES: Final[Mapping[str, tuple[_Library, ...]]] = {
     ),
     "exchange.codec": (_Library(("hpc_fl.compression",), _derives_from("hpc_fl.compression:Codec")),),
     "exchange.aggregator": (
-        _Library(("hpc_fl.exchange.robust", "hpc_fl.robust"), lambda candidate: isinstance(candidate, type)),
+        _Library(("hpc_fl.exchange.robust",), lambda candidate: isinstance(candidate, type)),
     ),
     "exchange.transforms": (
         _Library(("hpc_fl.privacy",), lambda candidate: _is_class_with(candidate, "per_party")),
     ),
-    "exchange.topology": (_Library(("hpc_fl.gossip.topology", "hpc_fl.topology"), _has_argument(0, "size")),),
+    "exchange.topology": (_Library(("hpc_fl.gossip.topology",), _has_argument(0, "size")),),
 }
 """The libraries of each section that can name a function."""
 

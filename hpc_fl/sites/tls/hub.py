@@ -18,8 +18,13 @@ from typing import Any, Final, TypeVar
 
 from hpc_fl.comm.threads.hub import Hub, Key
 from hpc_fl.errors import DeadRanksError, TransportError
-from hpc_fl.sites.tls.connection import MAX_MESSAGE, Backlog, Connection, Reservation, read_message
-from hpc_fl.sites.tls.connection import frame_message as frame_message  # noqa: PLC0414 - released from here
+from hpc_fl.sites.tls.connection import (
+    MAX_MESSAGE,
+    Backlog,
+    Connection,
+    Reservation,
+    read_message,
+)
 from hpc_fl.sites.tls.messages import addressees
 from hpc_fl.sites.tls.serialization import ProtocolError, header_size, pack_fields, unpack_fields
 

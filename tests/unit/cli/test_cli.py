@@ -140,7 +140,8 @@ def test_plan_shows_the_stages_of_a_split_without_a_trace(tmp_path: Path) -> Non
 
 def test_a_resume_from_the_folder_may_choose_the_other_split(tmp_path: Path) -> None:
     from hpc_fl.cli.app import load
-    from hpc_fl.engine.rundir import RunDir, config_for_resume
+    from hpc_fl.engine.resumed_config import config_for_resume
+    from hpc_fl.engine.rundir import RunDir
     from hpc_fl.engine.session import train
 
     settings = ["model=mlp", "rounds=1", "parallel.stages=2", "training.steps=1", "telemetry.report=false"]

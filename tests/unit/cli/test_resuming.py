@@ -12,7 +12,8 @@ import hpc_fl
 from hpc_fl.cli import app
 from hpc_fl.cli.app import load
 from hpc_fl.engine.federation import Federation
-from hpc_fl.engine.rundir import DATA, GIVEN, RunDir, config_for_resume
+from hpc_fl.engine.resumed_config import config_for_resume
+from hpc_fl.engine.rundir import DATA, GIVEN, RunDir
 from hpc_fl.errors import EXIT_RESUME, ConfigError
 
 SMALL = [

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from hpc_fl.data import Dataset, LocalData, from_arrays, function, npz
+from hpc_fl.data import Dataset, LocalData, from_arrays, function
 from hpc_fl.errors import DataError
+from hpc_fl.tables import npz
 
 RNG = np.random.default_rng(0)
 ARRAYS: dict[str, np.ndarray] = {

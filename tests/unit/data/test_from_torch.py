@@ -29,7 +29,7 @@ def configured():
 def test_one_partys_weights_equal_those_of_a_plain_dataloader_loop(tmp_path):
     train = Points(23)
     session = fit(from_torch(train, Points(7, 50)), tmp_path, parties=1, rounds=1)
-    plan = plan_batches(LocalSteps(4, epochs=2), np.array([23]), [0], session.site.config.seed, 0)
+    plan = plan_batches(LocalSteps(4, epochs=2), np.array([23]), [0], session.context.config.seed, 0)
     batches = [rows[0, : size[0]].tolist() for rows, size in zip(plan.rows, plan.sizes, strict=True)]
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -205,7 +205,7 @@ def test_a_configuration_can_name_a_function_that_returns_torch_data(tmp_path):
     section = {"name": f"{__name__}:configured"}
     session = fit(None, tmp_path, data=section, model=None)
     assert session.parties.store.on_demand
-    assert MemoryPlan(session.site.config).peaks
+    assert MemoryPlan(session.context.config).peaks
 
 
 def test_classes_that_are_read_from_private_labels_void_the_epsilon():

@@ -11,9 +11,9 @@ from laws.training_laws import config, params_of, run
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.data import files
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import EXIT_FAILURE, DataError, MissingDataError, exit_code_of
+from hpc_fl.tables import files
 
 SEEN: list[int] = []
 

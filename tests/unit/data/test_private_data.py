@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import hpc_fl
+import hpc_fl.tables
 from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.data.data_privacy import split_rule
@@ -108,7 +109,7 @@ def test_a_removed_row_moves_no_other_under_poisson_sampling(tmp_path, options):
 
 def test_runs_without_noise_and_stored_runs_keep_the_stratified_split(tmp_path):
     path = write(tmp_path / "s.csv", rows_of(0))
-    whole = data.files(path, holdout=0).parties["s"].train
+    whole = hpc_fl.tables.files(path, holdout=0).parties["s"].train
     expected = whole.rows(data.partition.stratified_split(whole.labels, 12)[0])[0]
     stored = parties_of(site(path), before=ResumeInfo(legacy_split=True))
     for found in (parties_of(site(path, {})), stored):
@@ -212,13 +213,13 @@ def test_declared_columns_are_clipped_scaled_and_encoded_cell_by_cell(tmp_path, 
     x, y = made.parties["s"].train.rows(np.arange(3))
     assert x.tolist() == [[-0.5, 0, 0, 0, 1, 0], [1, 0, 1, 0, 0, 0], [0, 1, 0, 1, 0, 1]]
     assert (y.tolist(), made.classes, made.notes) == ([1, 0, 1], 2, ())
-    assert data.Preprocessor.loads(made.recipe.dumps()) == made.recipe
+    assert hpc_fl.tables.Preprocessor.loads(made.recipe.dumps()) == made.recipe
     assert "1 cells of 'age' are clipped" in caplog.text
 
 
 def test_a_regression_target_is_scaled_by_its_declared_range(tmp_path):
     path = write(tmp_path / "s.csv", [{"a": 0, "y": value} for value in (0, 75, 900)])
-    made = data.files(path, task="regression", holdout=0, ranges={"a": (0, 1), "y": (0, 100)})
+    made = hpc_fl.tables.files(path, task="regression", holdout=0, ranges={"a": (0, 1), "y": (0, 100)})
     assert made.parties["s"].train.rows(np.arange(3))[1].ravel().tolist() == [-1, 0.5, 1]
 
 
@@ -240,7 +241,7 @@ def test_a_regression_target_is_scaled_by_its_declared_range(tmp_path):
 )
 def test_a_wrong_declaration_is_named(tmp_path, options, message):
     with pytest.raises(DataError, match=message):
-        data.files(write(tmp_path / "s.csv", rows_of(0)), **options)
+        hpc_fl.tables.files(write(tmp_path / "s.csv", rows_of(0)), **options)
 
 
 def test_sites_must_share_one_declaration_and_a_lead_without_data_gets_it(tmp_path):

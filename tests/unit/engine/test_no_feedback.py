@@ -11,7 +11,8 @@ from hpc_fl.collectives.residual import Residual
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble import MemoryPlan
-from hpc_fl.engine.rundir import RunDir, config_for_resume
+from hpc_fl.engine.resumed_config import config_for_resume
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError
 
 FOURBIT = {"codec": "fourbit"}

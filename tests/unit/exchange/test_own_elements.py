@@ -86,7 +86,7 @@ def test_parties_train_from_their_unsent_residuals(tmp_path: Path) -> None:
         assert torch.equal(own[taken], agreed[taken])
         assert (own[~taken] != agreed[~taken]).any()
     exported = read_party(find_checkpoint(tmp_path / "run"), "3")
-    layout = [exported[segment.name].flatten() for segment in session.site.model.segments]
+    layout = [exported[segment.name].flatten() for segment in session.context.model.segments]
     assert torch.equal(torch.cat(layout), kept[3]["strategy.model"])
 
 

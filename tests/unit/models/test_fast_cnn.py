@@ -2,15 +2,11 @@
 
 import pytest
 import torch
-from hpc_fl.build import make_model
 from laws.training_laws import config
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import hpc_fl
-from hpc_fl.comm.threads.transport import solo
-from hpc_fl.config import make_config
-from hpc_fl.data import digits
 from hpc_fl.models.cnn import FastCnn, cnn
 
 IMAGE = (1, 8, 8)
@@ -42,13 +38,6 @@ def test_the_fast_form_computes_the_same_with_the_same_names(options):
 
 def test_the_public_function_has_the_usual_layout():
     assert_has_the_usual_layout(cnn(IMAGE, 5))
-
-
-def test_the_released_builder_gives_the_usual_layout_on_the_flat_parameters():
-    model = make_model(make_config({"model": "cnn"}), digits(), solo(), torch.device("cpu"), None)
-    assert_has_the_usual_layout(model.module)
-    model.load(torch.zeros(model.n))
-    assert not model.module(torch.randn(2, *IMAGE)).any()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Homomorphic aggregation, and the encrypted parameter server."""
+"""Homomorphic aggregation."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,6 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import ConfigError, PrivacyError
-from hpc_fl.privacy.encrypted_model import EncryptedModel
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.privacy.homomorphic import SCHEMES, Paillier
@@ -59,37 +58,6 @@ def test_an_encrypted_run_equals_the_plain_run(by: str, tmp_path: Path) -> None:
         assert torch.equal(encrypted, found[0][1])
 
 
-@pytest.mark.usefixtures("_short_keys")
-def test_the_encrypted_model_takes_asynchronous_updates() -> None:
-    """Ranks 1 and 2 push in any order while rank 0 is idle. Rank 0 starts when they have finished."""
-    initial = torch.linspace(-2, 2, 40)
-    steps = 12
-    updates = torch.rand(3, steps, 40, generator=torch.Generator().manual_seed(0)) - 0.5
-
-    def rank(transport: Transport) -> Any:
-        parties = transport.split(int(transport.rank == 3))
-        model = EncryptedModel(transport, initial, server=3, bound=4.0, most=3 * steps)
-        if transport.rank == 3:
-            return model.serve()
-        with pytest.raises(PrivacyError, match="above the bound of 4"):
-            model.push(torch.full((40,), 5.0))
-        if transport.rank == 0:
-            parties.barrier()
-        pulled = []
-        for update in updates[transport.rank]:
-            model.push(update)
-            pulled.append(model.pull())  # The answer also shows that the server has added the update.
-        model.close()
-        if transport.rank != 0:
-            parties.barrier()
-        return torch.stack(pulled)
-
-    pulled_by_rank_0, _, _, served = run_ranks(4, rank)
-    assert served == 3 * steps
-    expected = initial + updates[1:].sum((0, 1)) + updates[0].cumsum(0)
-    torch.testing.assert_close(pulled_by_rank_0, expected, atol=2e-5, rtol=0)
-
-
 @needs_tenseal
 def test_the_adding_rank_must_not_contribute() -> None:
     def rank(transport: Transport) -> None:
@@ -99,22 +67,3 @@ def test_the_adding_rank_must_not_contribute() -> None:
         run_ranks(2, rank)
     with pytest.raises(ConfigError, match="Use 1 and 32"):
         config(exchange={"secure": {"by": "paillier", "bits": 8}}, comm={"servers": 1})
-
-
-@pytest.mark.usefixtures("_short_keys")
-def test_the_encrypted_model_refuses_an_update_beyond_most() -> None:
-    def rank(transport: Transport) -> Any:
-        model = EncryptedModel(transport, torch.ones(2), server=0, bound=1.0, most=3)
-        if transport.rank == 0:
-            return model.serve()
-        for _ in range(3):
-            model.push(torch.ones(2))
-        with pytest.raises(PrivacyError, match="most=3"):
-            model.push(torch.ones(2))
-        values = model.pull()
-        model.close()
-        return values
-
-    served, values = run_ranks(2, rank)
-    assert served == 3
-    torch.testing.assert_close(values, torch.full((2,), 4.0))

@@ -241,7 +241,7 @@ def test_personal_layers_are_averaged_under_masks(tmp_path, monkeypatch):
     def trained(name, exchange):
         in_the_clear.clear()
         sessions = run_ranks(3, lambda t: run(t, tmp_path / name, **changes, exchange=exchange))
-        (own,) = sessions[1].site.buffers.state().values()
+        (own,) = sessions[1].context.buffers.state().values()
         secret = next(iter(own.values()))[0].item()
         return sessions[0].federation.module.state_dict(), any(secret in sent for sent in in_the_clear)
 

@@ -151,7 +151,7 @@ def test_no_sample_is_used_beyond_the_budget(changes, tmp_path, monkeypatch):
 
 
 def test_a_call_outside_the_forecast_is_written_ahead_and_limited_by_the_budget(tmp_path):
-    record = Session(config(**CENTRAL), solo(), run_dir=tmp_path).site.record
+    record = Session(config(**CENTRAL), solo(), run_dir=tmp_path).context.record
     event = Event("party", 5.0)
     record.add(event, count=ALLOWED - 1)
     assert record.affordable({event: 1})

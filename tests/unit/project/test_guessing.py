@@ -40,7 +40,6 @@ optimizers/buckets/bucketing.py
 optimizers/parties/checkpoint.py
 parallel/traced/python_state.py
 privacy/accounting.py
-released/__init__.py
 sites/policy/components.py
 training/evaluation/user_metrics.py
 training/executors/isolation.py

@@ -26,14 +26,13 @@ LAYERS: Final = (
     ("engine", "integrations"),
     ("cluster", "sites"),
     ("bench",),
-    ("released",),
     ("__init__", "cli"),
     ("__main__",),
 )
 """The units of each layer, the lowest first."""
 LAYER_OF: Final = {unit: number for number, layer in enumerate(LAYERS) for unit in layer} | {"errors": 0}
 NEVER: Final = {("compression", "comm"): "codecs know nothing of ranks"}
-ADD_ONS: Final = {"sites": {"cli", "released"}, "tables": {"cli", "released", "sites"}}
+ADD_ONS: Final = {"sites": {"cli"}, "tables": {"cli", "sites"}}
 """The units that may import each add-on. The engine has only the loader in engine/addons."""
 IMPORTABLE_BY_ALL: Final = "errors"
 

@@ -12,7 +12,6 @@ import hpc_fl
 UNRELATED = tuple(
     f"hpc_fl.{package}." for package in ("engine", "data", "privacy", "sites", "tables", "exchange.robust")
 )
-# A module without __file__ is a placeholder of hpc_fl.released, and has loaded no code.
 PROGRAM = """
 import importlib, sys
 
@@ -20,8 +19,7 @@ package = importlib.import_module(sys.argv[1])
 for name in package.__all__:
     getattr(package, name)
 assert not {"transformers", "lightning", "pytorch_lightning", "accelerate"} & sys.modules.keys()
-own = [module for name, module in sys.modules.items() if name.startswith("hpc_fl")]
-print(*(module.__name__ for module in own if "__file__" in vars(module)))
+print(*(name for name in sys.modules if name.startswith("hpc_fl")))
 """
 
 

@@ -1,4 +1,4 @@
-"""What released commits offered is offered still; tests/released/write.py wrote down what that was."""
+"""The names, commands and settings of the last release's manual still work. See tests/released/write.py."""
 
 from __future__ import annotations
 
@@ -21,21 +21,10 @@ from hpc_fl.config import make_config
 pytestmark = pytest.mark.every_case
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-RELEASES: Final = sorted(file.parent for file in ROOT.glob("tests/released/*/interface.pyi"))
-each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+(RELEASE,) = (file.parent for file in ROOT.glob("tests/released/*/interface.pyi"))
 
-ACCEPTED: Final = {
-    r"Federation \.__init__": "hpc_fl.train makes it",
-    r"(assemble|build)\.(Parties|Site)|(exchange|rounds)\.\w+ ": "parts of the round loop, which it runs",
-    r"collectives\.\w+ (\.__init__)?: Parameter was removed: lane": "no public name makes a lane",
-    r"comm\.inprocess\.InProcessTransport \.__init__": "run_ranks and solo make them",
-    r"compression\.RandomK \.__init__: Positional parameter was moved": "types tell both orders apart",
-    r"compression\.(TopK|Threshold) \.select": "called by the codec itself",
-    r"data\.SyntheticSource :": "data.synthetic makes them",
-    r"horovod\.SyncBatchNorm \.forward": "called by torch, without names",
-    r"strategies\.Fed\w+ \.__init__: .*: (weighting|beta2)": "given by name; refused where it is not",
-}
-"""Changes of hpc_fl that programs will not have met, and why. What users call does not belong here."""
+REMOVED: Final = re.compile(r"hpc_fl\.strategies\.\w+ \.(correction|begin|bereave|offer|settle|overlaps):")
+"""Members that no page of the release showed. The changelog gives their upgrade step."""
 _BREAKS: Final = {
     griffe.BreakageKind.OBJECT_CHANGED_KIND,
     griffe.BreakageKind.OBJECT_REMOVED,
@@ -70,12 +59,6 @@ def problems(release: Path, today: Any) -> Iterator[str]:
 
 
 def changes(old: Any, now: Any, today: Any) -> Iterator[str]:
-    if inspect.isfunction(now) and "__signature__" in vars(now):  # It takes an argument under two names.
-        released = [one.name for one in old.parameters]
-        forms = (list(inspect.signature(one).parameters) for one in (now, inspect.unwrap(now)))
-        if all(names[: len(released)] != released for names in forms):
-            yield f": no longer begins with the arguments {released}"
-        return
     now = inspect.unwrap(now)
     if get_origin(now) is not None:
         return  # a type, for annotations
@@ -115,17 +98,14 @@ def has(kind: Any, name: str) -> bool:
     )
 
 
-@each_release
-def test_programs_find_what_they_call(release: Path, today: Any) -> None:
-    accepted = re.compile(rf"hpc_fl\.({'|'.join(ACCEPTED)})")
-    found = [line for line in problems(release, today) if not accepted.match(line)]
+def test_programs_find_what_they_call(today: Any) -> None:
+    found = [line for line in problems(RELEASE, today) if not REMOVED.match(line)]
     assert not found, "\n".join(found)
 
 
-@each_release
-def test_commands_are_understood(release: Path) -> None:
+def test_commands_are_understood() -> None:
     group: Any = typer.main.get_command(app)
-    for line in release.joinpath("commands.txt").read_text().splitlines():
+    for line in RELEASE.joinpath("commands.txt").read_text().splitlines():
         name, *words = shlex.split(line)
         group.commands[name].make_context(name, words)  # raises for an option that is not there
 
@@ -145,30 +125,7 @@ def lost(given: Any, kept: Any, path: str = "") -> Iterator[str]:
         yield f"{path}: {given!r} is now {kept!r}"
 
 
-@each_release
-def test_configurations_mean_the_same(release: Path) -> None:
-    for tree in yaml.safe_load(release.joinpath("configurations.yaml").read_text()):
+def test_configurations_mean_the_same() -> None:
+    for tree in yaml.safe_load(RELEASE.joinpath("configurations.yaml").read_text()):
         found = list(lost(tree, make_config(tree).model_dump(mode="json")))
         assert not found, f"{tree}\n" + "\n".join(found)
-
-
-def test_a_runs_context_can_still_be_passed_as_site():
-    from hpc_fl.engine.assemble import make_rounds
-    from hpc_fl.engine.federation import Federation
-    from hpc_fl.engine.session import write_beginning
-
-    class ReachedError(Exception):
-        pass
-
-    class Context:
-        def __getattr__(self, name):
-            raise ReachedError
-
-    others = dict.fromkeys(("rounds", "checkpoints", "recorder"))
-    for call, more in (
-        (make_rounds, {}),
-        (Federation, others),
-        (write_beginning, {"folder": None, "given": ()}),
-    ):
-        with pytest.raises(ReachedError):
-            call(site=Context(), **more)

@@ -83,7 +83,7 @@ class Unused(torch.nn.Linear):
 def test_fedsgd_skips_elements_without_a_gradient(tmp_path: Path) -> None:
     strategy = {"name": "fedsgd", "weight_decay": 0.1, "momentum": 0.9}
     session = run(solo(), tmp_path / "run", strategy=strategy, model=f"{__name__}:Unused")
-    assert session.site.model.module.get_parameter("unused").tolist() == [1.0, 1.0]
+    assert session.context.model.module.get_parameter("unused").tolist() == [1.0, 1.0]
 
 
 def test_weighting_uses_samples_or_equal_weights() -> None:

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from hpc_fl import data
+import hpc_fl.tables
 from hpc_fl.tables.file_reader import FirstReading
 
 
@@ -16,7 +16,7 @@ def write(path, cells, labels=("no", "yes")):
 
 def read(folder, recipe=None, **options):
     began = recipe and FirstReading(recipe)
-    tables = data.files(
+    tables = hpc_fl.tables.files(
         str(folder / "site*.csv"), prepare="auto", decimal=".", began=began, **options
     ).unprepared()
     return tables.alone() if recipe is None else (tables.prepared(recipe), recipe)
@@ -59,7 +59,7 @@ def test_limits_are_numbers_among_another_sites_measurements_and_in_a_regression
     made, recipe = read(tmp_path, **options)
     assert (recipe.features[1].kind, recipe.target.kind) == ("number", "number")
     assert "site1: 'a': '<5' as 5" in made.notes
-    for found in (made, read(tmp_path, data.Preprocessor.loads(recipe.dumps()), **options)[0]):
+    for found in (made, read(tmp_path, hpc_fl.tables.Preprocessor.loads(recipe.dumps()), **options)[0]):
         for source, expected in ((found.parties["site1"].train, [5, 5, 6]), (found.test, [5, 5, 5])):
             values = arrays(source)[0][:3, 1] * recipe.features[1].deviation + recipe.features[1].mean
             np.testing.assert_allclose(values, expected, rtol=1e-5)
@@ -80,7 +80,7 @@ def test_a_stored_run_keeps_its_classes_features_and_split(tmp_path):
     del stored["keeps_bands"]
     write(tmp_path / "site.csv", ["<5", "5", ">9"], [">3", "3", "1", "2"])
     for _ in range(2):  # A resumed run stores its preprocessing again.
-        found, again = read(tmp_path, data.Preprocessor.loads(json.dumps(stored)))
+        found, again = read(tmp_path, hpc_fl.tables.Preprocessor.loads(json.dumps(stored)))
         stored = json.loads(again.dumps())
         for part in ("train", "held_out"):
             np.testing.assert_equal(
@@ -88,5 +88,5 @@ def test_a_stored_run_keeps_its_classes_features_and_split(tmp_path):
             )
     made, recipe = read(tmp_path)
     assert recipe.target.words == ("1", "2", "3", ">3")
-    resumed, _ = read(tmp_path, data.Preprocessor.loads(recipe.dumps()))
+    resumed, _ = read(tmp_path, hpc_fl.tables.Preprocessor.loads(recipe.dumps()))
     np.testing.assert_equal(*(arrays(one.parties["site"].train) for one in (made, resumed)))

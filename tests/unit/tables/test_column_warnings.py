@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from laws.site_tables import fitted, run_sites, write_table
 
+import hpc_fl.tables
 from hpc_fl import data
 from hpc_fl.tables.checks.site_comparison import numeric_warnings
 
@@ -132,7 +133,7 @@ def test_tables_of_numbers_are_checked_without_preprocessing(tmp_path: Path) -> 
     tables[1]["sex"] += 1
     tables[2]["stage"][:3] = -9
     paths = [str(write_table(tmp_path / f"{site}.csv", table)) for site, table in enumerate(tables)]
-    assert "'stage' has -9 apart" in str(data.notes_of(data.files(paths[2], prepare=None)))
+    assert "'stage' has -9 apart" in str(data.notes_of(hpc_fl.tables.files(paths[2], prepare=None)))
     sessions = run_sites(tmp_path, [{}, *({"train": path} for path in paths)], exchange={"secure": {}})
     lead, _, shifted, _ = ("\n".join(one.parties.notes) for one in sessions)
     assert sessions[0].parties.recipe is None

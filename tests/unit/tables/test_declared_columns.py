@@ -12,7 +12,7 @@ from laws.site_tables import fitted, run_sites, write_table
 from sklearn.metrics import roc_auc_score
 from typer.testing import CliRunner
 
-from hpc_fl import data
+import hpc_fl.tables
 from hpc_fl.cli import app
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
@@ -76,7 +76,7 @@ def trained(sites: list[dict[str, Any]]) -> Path:
 
 @pytest.mark.slow
 def test_headerless_files_train_by_configuration_alone(trained: Path) -> None:
-    recipe = data.Preprocessor.loads(RunDir(trained / "run0").recipe.read_text())
+    recipe = hpc_fl.tables.Preprocessor.loads(RunDir(trained / "run0").recipe.read_text())
     assert recipe.columns == INPUTS
     assert recipe.target.words == ("not 1|2|3", "1|2|3")
     assert recipe.features[0].count == 73 + 70 + 73
@@ -198,11 +198,11 @@ def test_contradicting_settings_are_errors(tmp_path: Path) -> None:
     path = str(
         write_table(tmp_path / "a.csv", {"a": [1.5, 2, 0.5] * 3, "b": [1, 0, 4] * 3, "y": [0, 1, 1] * 3})
     )
-    assert data.files(path, exclude=["b"]).parties["a"].columns == ("a",)
+    assert hpc_fl.tables.files(path, exclude=["b"]).parties["a"].columns == ("a",)
     with pytest.raises(DataError, match="no table has a column 'c'"):
-        data.files(path, exclude=["c"])
+        hpc_fl.tables.files(path, exclude=["c"])
     with pytest.raises(DataError, match=r"data.positive: .* remove data.prepare=none"):
-        data.files(path, positive=1, prepare="none")
+        hpc_fl.tables.files(path, positive=1, prepare="none")
     with pytest.raises(ConfigError, match="a regression has no positive outcome"):
         make_config({"data": {"name": "files", "train": path, "positive": 1, "task": "regression"}})
 
@@ -239,7 +239,7 @@ def test_declarations_work_with_ranges_under_differential_privacy(tmp_path: Path
     (session,) = run_sites(tmp_path, [declared], training={"dp": {"norm": 1.0, "multiplier": 1.0}})
     assert read_jsonl(tmp_path / "run0" / "metrics.jsonl")[-1]["epsilon"] > 0
     assert set(labels_of(session)) == {0, 1}
-    x, y = data.files(**declared, holdout=0.0).parties["site"].train.rows(np.arange(91))
+    x, y = hpc_fl.tables.files(**declared, holdout=0.0).parties["site"].train.rows(np.arange(91))
     np.testing.assert_array_equal(y, table["num"] > 0)
     np.testing.assert_array_equal(x[:, 3], table["chol"] == 0)
     assert score(RunDir(tmp_path / "run0"), tmp_path / "site.data").values.shape == (91, 2)
@@ -251,7 +251,7 @@ def test_declarations_work_with_ranges_under_differential_privacy(tmp_path: Path
         ({"missing": {"chl": 0}}, "no table has a column 'chl'"),
     ):
         with pytest.raises(DataError, match=said):
-            data.files(**declared | change)
+            hpc_fl.tables.files(**declared | change)
 
 
 def test_declarations_work_without_local_data(sites: list[dict[str, Any]], tmp_path: Path) -> None:
@@ -298,8 +298,10 @@ def test_a_preprocessing_stored_by_a_release_gives_the_same_features(tmp_path: P
     ward, y = (common | {"name": name, "kind": "text", "words": ["no", "yes"]} for name in ("icu", "y"))
     stored = {"features": [age, ward], "target": y, "task": "classification", "remarks": [], "more": []}
     path = write_table(tmp_path / "a.csv", {"icu": ["ja", "no", "x"], "age": [60, "", 45], "y": [1, 0, 1]})
-    made = data.files(str(path), prepare="auto", holdout=0.0)
+    made = hpc_fl.tables.files(str(path), prepare="auto", holdout=0.0)
     assert made.unprepared is not None
-    train = made.unprepared().prepared(data.Preprocessor.loads(json.dumps(stored))).parties["a"].train
+    train = (
+        made.unprepared().prepared(hpc_fl.tables.Preprocessor.loads(json.dumps(stored))).parties["a"].train
+    )
     x, labels = train.rows(np.arange(3))
     assert (x.tolist(), labels.tolist()) == ([[1, 0, 0, 1], [0, 1, 1, 0], [-0.5, 0, 0, 0]], [1, 0, 1])

@@ -10,11 +10,12 @@ import pytest
 from laws.training_laws import config
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.data import as_dataset, files
+from hpc_fl.data import as_dataset
 from hpc_fl.data.source import Array
 from hpc_fl.engine import assemble
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
+from hpc_fl.tables import files
 
 RNG = np.random.default_rng(0)
 NAMES = ("age", "bmi", "smokes", "y")

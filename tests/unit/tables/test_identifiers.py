@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 from visit_tables import visits, write
 
-from hpc_fl.data import as_local, files
+from hpc_fl.data import as_local
 from hpc_fl.data.local import training_people
+from hpc_fl.tables import files
 from hpc_fl.tables.checks import identifiers
 from hpc_fl.tables.readers.raw import RawColumn
 

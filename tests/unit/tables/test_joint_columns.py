@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from laws.site_tables import fitted, run_sites, write_table
 
-from hpc_fl import data
+import hpc_fl.tables
 from hpc_fl.comm.threads.hub import Hub
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import ConfigError, DataError
@@ -92,11 +92,11 @@ def test_two_sites_are_refused_before_a_sum_shows_each_the_other(prepare: str | 
     assert "column statistics" not in logs
 
 
-def wide(columns: int, task: Any) -> data.RawSiteTables:
+def wide(columns: int, task: Any) -> hpc_fl.tables.RawSiteTables:
     rng = np.random.default_rng(0)
     features = tuple(RawColumn(f"g{i}", "number", rng.normal(size=21)) for i in range(columns))
     table = RawTable(features, RawColumn("y", "number", np.arange(21.0) % 2))
-    return data.RawSiteTables("site", {"site": table}, task=task)
+    return hpc_fl.tables.RawSiteTables("site", {"site": table}, task=task)
 
 
 @pytest.mark.slow

@@ -17,11 +17,11 @@ from torch.nn import functional
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.data import VerticalTable
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, DataError, ModelError
 from hpc_fl.models import Towers
 from hpc_fl.privacy.psi import intersect
+from hpc_fl.tables import VerticalTable
 from hpc_fl.tables.vertical_table import normalise_id
 
 
@@ -76,7 +76,7 @@ def trained(folder: Path, sites: tuple[str, ...], **changes: Any) -> tuple[Any, 
         if not site:
             made["data"] = {"name": "files", "local": True, "target": "outcome", "id": "patient"}
         session = Session(make_config(made), transport, run_dir=folder / "run")
-        before = deepcopy(session.site.model.module)
+        before = deepcopy(session.context.model.module)
         session.run()
         state = session.federation.rounds.state()
         kept = [*state.parties.values()]

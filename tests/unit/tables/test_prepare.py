@@ -17,6 +17,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from typer.testing import CliRunner
 
+import hpc_fl.tables
 from hpc_fl import data
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -118,12 +119,14 @@ def test_regression_targets_are_standardised_and_predictions_unscaled(tmp_path: 
     assert r2_score(y[parts[3]], scored.values[:, 0]) == pytest.approx(wanted, abs=0.005)
 
 
-def recipe_of(tmp_path: Path, *tables: str, **options: Any) -> tuple[data.LocalData, data.Preprocessor]:
+def recipe_of(
+    tmp_path: Path, *tables: str, **options: Any
+) -> tuple[data.LocalData, hpc_fl.tables.Preprocessor]:
     for place, text in enumerate(tables):
         (tmp_path / f"{place}.csv").write_text(text)
-    made = data.files(str(tmp_path / "*.csv"), prepare="auto", holdout=0.0, **options)
+    made = hpc_fl.tables.files(str(tmp_path / "*.csv"), prepare="auto", holdout=0.0, **options)
     assert made.unprepared is not None
-    found: tuple[data.LocalData, data.Preprocessor] = made.unprepared().alone()
+    found: tuple[data.LocalData, hpc_fl.tables.Preprocessor] = made.unprepared().alone()
     return found
 
 
@@ -143,12 +146,14 @@ def test_each_column_type_gets_its_encoding(tmp_path: Path) -> None:
     assert y.tolist() == [0, 1] * 5
     np.testing.assert_allclose(x[:, 0], (np.arange(10) - 4.5) / np.std(np.arange(10)), rtol=1e-5)
     np.testing.assert_allclose(x[:, 2], x[:, 0], rtol=1e-5)
-    assert data.Preprocessor.loads(recipe.dumps()) == recipe
+    assert hpc_fl.tables.Preprocessor.loads(recipe.dumps()) == recipe
 
 
 def test_rare_categories_are_not_shared(tmp_path: Path) -> None:
     made = (
-        data.files(str(tmp_path / "*.csv"), prepare="auto") if (tmp_path / "0.csv").write_text(ONE) else None
+        hpc_fl.tables.files(str(tmp_path / "*.csv"), prepare="auto")
+        if (tmp_path / "0.csv").write_text(ONE)
+        else None
     )
     assert made is not None
     assert made.unprepared is not None
@@ -272,7 +277,7 @@ def test_a_column_in_another_unit_gets_a_warning(tmp_path: Path) -> None:
     def rank(transport: Transport) -> Any:
         own = {"name": "files", "local": True, "train": str(tmp_path / f"{transport.rank}.csv")}
         tree = {"data": own | {"prepare": "auto"}, "model": "logistic", "telemetry": QUIET}
-        return Session(make_config(tree), transport, run_dir=tmp_path / "run").site.parties.notes
+        return Session(make_config(tree), transport, run_dir=tmp_path / "run").context.parties.notes
 
     first, _, last = run_ranks(3, rank)
     assert any("2: 'kg' has a mean of" in note for note in last)
@@ -347,7 +352,7 @@ def test_column_names_match_despite_case_and_spacing(tmp_path: Path) -> None:
               "parties": 1, "model": "logistic", "rounds": 1, "telemetry": QUIET}  # fmt: skip
     Session(make_config(config), solo(), run_dir=tmp_path / "run").run()
     run = RunDir(tmp_path / "run")
-    assert data.Preprocessor.loads(run.recipe.read_text()).columns == ("age", "Patient's \\ weight")
+    assert hpc_fl.tables.Preprocessor.loads(run.recipe.read_text()).columns == ("age", "Patient's \\ weight")
     assert score(run, tmp_path / "train.csv").values.shape == (60, 2)
 
 
@@ -359,7 +364,9 @@ def test_a_resumed_run_keeps_its_original_scaling(tmp_path: Path) -> None:
     Session(make_config(config), solo(), run_dir=tmp_path / "run").run()
     path.write_text(ONE + "yes,900,Rome,01.01.1999,more,1\n" * 9)
     again = Session(make_config(config | {"rounds": 2}), solo(), run_dir=tmp_path / "run", resume=True)
-    assert again.site.parties.recipe == data.Preprocessor.loads(RunDir(tmp_path / "run").recipe.read_text())
+    assert again.context.parties.recipe == hpc_fl.tables.Preprocessor.loads(
+        RunDir(tmp_path / "run").recipe.read_text()
+    )
     again.run()
 
 
@@ -367,7 +374,7 @@ def test_numeric_tables_are_not_preprocessed_by_default(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("y,a,b\n" + "1,200,3\n0,300,4\n" * 5)
     config = make_config({"data": {"name": "files", "train": str(tmp_path / "a.csv")}, "partition": "natural",
                           "parties": 1, "model": "logistic", "telemetry": QUIET})  # fmt: skip
-    site = Session(config, solo(), run_dir=tmp_path / "run").site
+    site = Session(config, solo(), run_dir=tmp_path / "run").context
     assert site.parties.recipe is None
     assert any("data.prepare=auto" in note for note in site.parties.notes)
     with pytest.raises(ConfigError, match="was not learned from tables"):
@@ -468,7 +475,7 @@ def test_several_targets_are_trained_and_scored(task: str, tmp_path: Path) -> No
 def columns_of(folder: Path, head: str, *rows: str) -> tuple[tuple[str, ...], str]:
     """What a table becomes, and all that is said of it."""
     (folder / "0.csv").write_text("\n".join([head, *rows]))
-    made = data.files(str(folder / "0.csv"), target="y", prepare="auto")
+    made = hpc_fl.tables.files(str(folder / "0.csv"), target="y", prepare="auto")
     assert made.unprepared is not None
     prepared, recipe = made.unprepared().alone()
     return recipe.columns, "\n".join(prepared.notes)

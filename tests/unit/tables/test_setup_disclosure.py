@@ -10,10 +10,10 @@ import pytest
 from visit_tables import recorded, sessions, visits, write
 
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.data import files
 from hpc_fl.data.fingerprint import digest
 from hpc_fl.errors import DataError
 from hpc_fl.sites.data.site_checks import AnySite
+from hpc_fl.tables import files
 
 equality = pytest.importorskip("hpc_fl.privacy.equality")
 SECURE: dict[str, Any] = {"exchange": {"secure": {}}}

@@ -13,13 +13,14 @@ from visit_tables import sessions, visits, write
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.data import LocalData, Source, as_local, files
+from hpc_fl.data import LocalData, Source, as_local
 from hpc_fl.data.local import training_people
 from hpc_fl.data.people import known_people
 from hpc_fl.data.provenance import AS_GIVEN
 from hpc_fl.engine.assemble.data.data_privacy import privacy_claim
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
+from hpc_fl.tables import files
 
 DECLARED = {"ranges": {"who": (0, 1000), "crp": (-4, 4)}, "categories": {"died": ["0", "1"]}}
 READINGS: dict[str, dict[str, Any]] = {

@@ -11,7 +11,7 @@ import pytest
 from pyarrow import parquet
 from support.memory_cap import outcomes_under_memory_cap
 
-from hpc_fl import data
+import hpc_fl.tables
 from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook
 from hpc_fl.core import memory_limit
 from hpc_fl.data import names
@@ -156,9 +156,9 @@ REJECTED = {
         "cannot be read as Parquet",
     ),
     "parquet, lists": (parquet_of(lambda: {"x": [[1], [2]], "y": [0, 1]}), "'x' holds lists"),
-    "npz, unpacked": (npz_of(10**9 - 100, 4 * 10**9, data.files), "its unpacked arrays would need"),
-    "npz, data set": (npz_of(10**9 - 100, 4 * 10**9, data.npz), "its unpacked arrays would need"),
-    "npz, false shape": (npz_of(10**12, 128, data.files), "less data than its shape"),
+    "npz, unpacked": (npz_of(10**9 - 100, 4 * 10**9, hpc_fl.tables.files), "its unpacked arrays would need"),
+    "npz, data set": (npz_of(10**9 - 100, 4 * 10**9, hpc_fl.tables.npz), "its unpacked arrays would need"),
+    "npz, false shape": (npz_of(10**12, 128, hpc_fl.tables.files), "less data than its shape"),
 }
 ACCEPTED = {
     "csv, genes": (genes("csv"), [4, GENES]),

@@ -9,11 +9,11 @@ from laws.site_tables import run_sites, write_table
 from typer.testing import CliRunner
 
 from hpc_fl.cli import app
-from hpc_fl.data import Preprocessor, RawSiteTables, files
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import DataError
 from hpc_fl.sites.export.apply import score
+from hpc_fl.tables import Preprocessor, RawSiteTables, files
 
 GENES = 25_000
 TABLE = {"crp": np.arange(30) % 7, "ward": ["a", "b", "c"] * 10, "y": [0, 1] * 15}

@@ -15,9 +15,10 @@ from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.data import LocalData, as_dataset, files, notes_of
+from hpc_fl.data import LocalData, as_dataset, notes_of
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
+from hpc_fl.tables import files
 
 ROWS = ((69, 2.8, 1, 1), (80, 6.7, 0, 1), (59, 7.5, 0, 1), (71, 1.0, 0, 0), (37, 3.8, 0, 0), (54, 0.4, 1, 1))
 HEADER = "age,dose,smoker,died"

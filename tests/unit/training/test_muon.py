@@ -84,9 +84,9 @@ def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     run(solo(), tmp_path / "parts", rounds=2, **changes)
     parts = run(solo(), tmp_path / "parts", rounds=4, resume=True, **changes)
     assert torch.equal(params_of(parts), params_of(whole))
-    kept = whole.site.executor.optimizers[0]
+    kept = whole.context.executor.optimizers[0]
     assert {name for name in kept if name.startswith("0.")} == {"0.momentum_buffer"}
-    (line,) = [line for line in whole.site.remarks() if "keep_optimizer" in line]
+    (line,) = [line for line in whole.context.remarks() if "keep_optimizer" in line]
     numbers = sum(tensor.numel() for tensor in kept.values() if tensor.dim())
     assert f"{format_bytes(4 * 6 * numbers)} for 6 parties" in line
 
@@ -172,5 +172,5 @@ def test_a_model_of_matrices_alone_is_moved_whole(tmp_path: Path) -> None:
         run = Session(
             config(training=training, rounds=1), solo(), run_dir=tmp_path / f"{rest}", model=matrices
         )
-        assert run.site.model.hidden == hidden
+        assert run.context.model.hidden == hidden
         run.run()

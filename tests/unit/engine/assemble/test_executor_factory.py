@@ -28,7 +28,7 @@ def test_a_vertical_run_refuses_an_executor_that_it_would_not_use(name, tmp_path
 @pytest.mark.parametrize("name", ["loop", "hogwild"])
 def test_the_named_executor_is_built(name, tmp_path):
     config = hpc_fl.make_config(SETTINGS | {"training": {"executor": name}})
-    assert Session(config, solo(), run_dir=tmp_path).site.executor.name == name
+    assert Session(config, solo(), run_dir=tmp_path).context.executor.name == name
 
 
 def test_the_factory_refuses_an_executor_that_cannot_run_dp_sgd():

@@ -22,10 +22,10 @@ SPEEDS = (1.0, 0.5, 0.25, 1.0, 0.01, 2.0)
 def test_slow_parties_take_fewer_steps(strategy: str, executor: str, tmp_path: Path) -> None:
     training = {"steps": 8, "batch_size": 8, "steps_by": "speed", "speeds": SPEEDS, "executor": executor}
     session = run(solo(), tmp_path / "run", rounds=2, training=training, strategy=strategy)
-    work = session.site.work.steps
+    work = session.context.work.steps
     assert work.total(session.parties.sizes, range(6)).tolist() == [4, 2, 1, 4, 1, 8]
     found: dict[int, int] = {}
-    for trained in session.site.executor.train(range(6), session.federation.params, 0):
+    for trained in session.context.executor.train(range(6), session.federation.params, 0):
         found.update(zip(trained.party_ids, trained.steps.tolist(), strict=True))
     assert [found[party] for party in range(6)] == [4, 2, 1, 4, 1, 8]
 
@@ -44,7 +44,7 @@ def test_speeds_are_measured_once_and_kept(tmp_path: Path) -> None:
     def measured(transport: Any) -> tuple[float, ...] | None:
         session = Session(config(training=training), transport, run_dir=tmp_path)
         session.run()
-        return session.site.config.training.speeds
+        return session.context.config.training.speeds
 
     first, second = run_ranks(2, measured)
     assert first == second
@@ -52,7 +52,7 @@ def test_speeds_are_measured_once_and_kept(tmp_path: Path) -> None:
     assert max(first) == 1.0
     assert len(first) == 6
     kept = Session(config(training=training, rounds=5), solo(), run_dir=tmp_path, resume=True)
-    assert kept.site.config.training.speeds == first
+    assert kept.context.config.training.speeds == first
 
 
 @pytest.mark.parametrize(

@@ -220,7 +220,7 @@ def run_ends_within_its_budget(probe):
             probe.run({"privacy.epsilon": 2.5, "exchange.transforms": noise})
         return
     run = probe.run({"privacy.epsilon": 2.5, "training.dp.multiplier": 8.0}, passes=10)
-    assert 0 < run.result.outcome.rounds_done < run.session.site.config.rounds
+    assert 0 < run.result.outcome.rounds_done < run.session.context.config.rounds
     assert 1 < run.records[-1]["epsilon"] <= 2.5
 
 

@@ -160,7 +160,7 @@ class Run:
     @property
     def moves(self):
         """The change of the linear layer's first row in each round, (rounds, features)."""
-        layout = self.session.site.model.segments
+        layout = self.session.context.model.segments
         (segment,) = (segment for segment in layout if segment.name.endswith("weight"))
         return torch.stack([segment.of(model)[0] for model in self.models]).diff(dim=0)
 
@@ -180,7 +180,7 @@ class Run:
             return {0: 1.0}  # All samples are in the block of party 0.
         counted = self.records[round_]["counted"]
         if self.mode in (*SSP_MODES, Mode.GOSSIP):
-            return dict.fromkeys(counted, 1 / self.session.site.config.parties)
+            return dict.fromkeys(counted, 1 / self.session.context.config.parties)
         ages = self.staleness(round_)
         weights = {party: (ages[party] + 1) ** -0.5 if self.mode in LATE_MODES else 1.0 for party in counted}
         return {party: weight / sum(weights.values()) for party, weight in weights.items()}

@@ -145,7 +145,7 @@ def a_local_buffer_holds_only_its_own_party(probe):
 @checks("training.personal")
 def personal_layer_is_not_sent(probe):
     run = probe.run({"training.personal": ["*weight"]}, passes=2, arrivals=PARTIES, spy=True)
-    assert run.session.site.model.shared == 4
+    assert run.session.context.model.shared == 4
     assert all(record.get("payload_bytes", 0) <= 4 * 4 * PARTIES for record in run.records)
     start_of_second_round = run.steps_of(1)[2].weights
     assert_close(start_of_second_round[block(1)], UPDATE)
@@ -165,7 +165,7 @@ def second_optimiser_updates_the_bias(probe):
     settings = {"training.optimizer": {"name": "Muon", "lr": 1e-3}, "training.optimizer_rest.name": "SGD"}
     run = probe.run(settings | {"training.optimizer_rest.lr": 0.25}, model=lambda: mlp(4, 4, 1))
     gain = sum(sum(run.shares(round_).values()) for round_ in range(len(run.records)))
-    bias = next(one for one in run.session.site.model.segments if one.name == "2.bias")
+    bias = next(one for one in run.session.context.model.segments if one.name == "2.bias")
     assert_close(bias.of(run.models[-1] - run.models[0]), 2 * 0.25 * gain)
 
 
@@ -188,12 +188,12 @@ def stragglers_take_a_part_of_their_steps(probe):
 @checks_each("training.executor", "vmap hogwild")
 def named_executor_trains(probe, name):
     run = probe.run({"training.executor": name}, ranks=1)  # Ranks that are threads cannot trace at once.
-    assert run.session.site.executor.name == name
+    assert run.session.context.executor.name == name
     assert_updates(run.updates, UPDATE)
 
 
 def _assert_trained_like_one_stage(run):
-    assert run.session.site.stages is not None
+    assert run.session.context.stages is not None
     assert_close(run.weights, sum(run.mean_update(round_) for round_ in range(len(run.records))))
 
 
@@ -211,7 +211,7 @@ def two_ranks_share_each_party(probe):
     run = probe.run(
         {"parallel": {"party_ranks": 2, "balance": "layers", "microbatches": 2}}, ranks=2, model=model
     )
-    assert run.session.site.transport.size == 1
+    assert run.session.context.transport.size == 1
     _assert_trained_like_one_stage(run)
 
 

@@ -13,7 +13,8 @@ from hpc_fl.compression import OneBit, TopK
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
-from hpc_fl.engine.rundir import RunDir, config_for_resume
+from hpc_fl.engine.resumed_config import config_for_resume
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Schedule, exponential, one_peer_exponential, ring
 from hpc_fl.gossip.training import Choice, TrainingMixers

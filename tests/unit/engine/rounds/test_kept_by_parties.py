@@ -68,7 +68,7 @@ def test_kept_optimizer_state_is_checkpointed(topology: str | None, tmp_path: Pa
 def test_memory_of_kept_optimizer_state_is_reported(tmp_path: Path) -> None:
     training = {"optimizer": {"name": "Adam", "lr": 0.01}, "keep_optimizer": True, "executor": "loop"}
     session = Session(config(training=training), solo(), run_dir=tmp_path)
-    (line,) = [line for line in session.site.remarks() if "keep_optimizer" in line]
+    (line,) = [line for line in session.context.remarks() if "keep_optimizer" in line]
     assert "2 numbers per parameter" in line
     assert "6 parties" in line
 
@@ -118,7 +118,7 @@ def test_personal_heads_learn_what_one_model_cannot(strategy: str, codec: str, t
     last = read_jsonl(tmp_path / "run" / "metrics.jsonl")[-1]
     assert last["party_accuracy"]["min"] > 0.9
     assert last["party_accuracy"]["worst_tenth"] == last["party_accuracy"]["min"]
-    heads = session.site.buffers.state()
+    heads = session.context.buffers.state()
     assert set(heads[0]) == {"head.weight", "head.bias"}
     assert (heads[0]["head.weight"] - heads[1]["head.weight"]).abs().max() > 0.5
 
@@ -155,9 +155,9 @@ def test_run_with_personal_parameters_resumes_bitwise(tmp_path: Path) -> None:
     two_heads(solo(), tmp_path / "parts", rounds=3)
     parts = two_heads(solo(), tmp_path / "parts", rounds=6, resume=True)
     assert torch.equal(params_of(parts), params_of(whole))
-    for party, kept in whole.site.buffers.state().items():
+    for party, kept in whole.context.buffers.state().items():
         for name, tensor in kept.items():
-            assert torch.equal(tensor, parts.site.buffers.state()[party][name])
+            assert torch.equal(tensor, parts.context.buffers.state()[party][name])
 
 
 @pytest.mark.parametrize(
@@ -272,7 +272,7 @@ def test_personal_normalisation_layers_keep_their_statistics_local(tmp_path: Pat
         model = {"name": f"{__name__}:Normalised"}
         session = two_heads(solo(), tmp_path / name, data=data, model=model, training=training)
         worst[name] = read_jsonl(tmp_path / name / "metrics.jsonl")[-1]["party_accuracy"]["min"]
-        kept = session.site.buffers.state()[1]
+        kept = session.context.buffers.state()[1]
         assert ("norm.running_mean" in kept) == bool(personal)
     assert worst["own"] > 0.95
     assert worst["shared"] < 0.8

@@ -46,11 +46,11 @@ def test_excluded_partys_local_buffers_are_rolled_back(exchange: dict[str, Any],
     session = start(tmp_path, exchange=exchange, **OWN_BUFFERS)
     spoil(session, 1)  # has never kept any
     session.federation.step()
-    before = copied(session.site.buffers.state())
+    before = copied(session.context.buffers.state())
     assert sorted(before) == [0, 2, 3]
     spoil(session, 2)
     _, mixed = session.federation.step()
-    after = session.site.buffers.state()
+    after = session.context.buffers.state()
     assert mixed.left_out == (1, 2)
     assert mixed.counted == (0, 3)
     assert sorted(after) == [0, 2, 3]
@@ -64,7 +64,9 @@ def test_party_whose_local_buffer_overflows_is_excluded(tmp_path: Path) -> None:
     session = start(tmp_path, **OWN_BUFFERS)
     session.parties.store[1][0][0] = 1e30
     assert session.federation.step()[1].left_out == (1,)
-    assert all(t.isfinite().all() for state in session.site.buffers.state().values() for t in state.values())
+    assert all(
+        t.isfinite().all() for state in session.context.buffers.state().values() for t in state.values()
+    )
     session.close()
 
 

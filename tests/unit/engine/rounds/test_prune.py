@@ -27,7 +27,7 @@ def pruned(folder: Path, name: str, rounds: int = 6, **more: Any) -> Session:
 @pytest.mark.parametrize("name", ["magnitude", "lottery"])
 def test_magnitude_pruning_reaches_the_target_density(name: str, codec: str, tmp_path: Path) -> None:
     session = pruned(tmp_path, name, exchange={"codec": codec, "collective": "allgather"})
-    weights = [s.of(params_of(session)) for s in session.site.model.segments if len(s.shape) > 1]
+    weights = [s.of(params_of(session)) for s in session.context.model.segments if len(s.shape) > 1]
     total = sum(w.numel() for w in weights)
     assert sum(int((w != 0).sum()) for w in weights) == round(0.25 * total)
     left = [record["weights_left"] for record in read_jsonl(tmp_path / "metrics.jsonl")]
@@ -38,7 +38,7 @@ def test_magnitude_pruning_reaches_the_target_density(name: str, codec: str, tmp
 
 def test_structured_pruning_zeroes_hidden_units_and_keeps_output_layer(tmp_path: Path) -> None:
     session = pruned(tmp_path, "structured")
-    first, last = (s.of(params_of(session)) for s in session.site.model.segments if len(s.shape) > 1)
+    first, last = (s.of(params_of(session)) for s in session.context.model.segments if len(s.shape) > 1)
     alive = (first != 0).any(1)
     assert int(alive.sum()) == round(0.25 * 7)
     assert (first[alive] != 0).all()

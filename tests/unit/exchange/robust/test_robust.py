@@ -154,7 +154,9 @@ def test_krum_rules_need_enough_parties_for_their_attackers() -> None:
 def test_rule_that_degenerates_to_the_mean_is_reported(rule: Any, is_mean: bool, tmp_path: Path) -> None:
     tree = {"parties": 8, "exchange": {"aggregator": rule}, "partition": "shuffle"}
     session = Session(make_config(tree), solo(), run_dir=tmp_path / "run")
-    assert is_mean == any("a single Byzantine party can corrupt" in note for note in session.site.remarks())
+    assert is_mean == any(
+        "a single Byzantine party can corrupt" in note for note in session.context.remarks()
+    )
 
 
 def test_a_neighbour_pulls_no_further_than_the_radius() -> None:

@@ -123,7 +123,6 @@ def test_a_function_of_a_library_is_refused_without_importing_anything(name: str
         ("strategy", "torch.nn:Linear"),
         ("training.loss", "torch.nn.functional:dropout"),
         ("exchange.topology", "hpc_fl.gossip.topology:from_file"),
-        ("exchange.topology", "hpc_fl.topology:from_file"),
         ("exchange.codec", "hpc_fl.compression.backends.library:load"),
     ],
 )
@@ -147,8 +146,7 @@ def test_reexports_and_other_functions_of_allowed_modules_are_refused(section: s
         ("exchange.aggregator", "hpc_fl.exchange.robust:Median"),
         ("exchange.transforms", "hpc_fl.privacy:Clip"),
         ("exchange.topology", "hpc_fl.gossip.topology:ring"),
-        ("exchange.topology", "hpc_fl.topology:ring"),
-        ("exchange.aggregator", "hpc_fl.robust.median:Median"),
+        ("exchange.aggregator", "hpc_fl.exchange.robust.median:Median"),
     ],
 )
 def test_own_code_and_components_of_libraries_are_accepted(section: str, name: str) -> None:
