@@ -15,7 +15,7 @@ from functools import partial
 from hashlib import sha256
 from math import isclose, prod
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import torch
 from pydantic import TypeAdapter
@@ -24,6 +24,7 @@ from torch import Tensor
 from hpc_fl.checkpoint.agreement import all_problems
 from hpc_fl.checkpoint.files import DamagedError
 from hpc_fl.checkpoint.frozen import FROZEN
+from hpc_fl.checkpoint.layout import folder_name
 from hpc_fl.checkpoint.lazy import byte_chunks, materialize
 from hpc_fl.checkpoint.separate import SeparateStores
 from hpc_fl.checkpoint.store import CheckpointStore, Snapshot, read_manifest
@@ -106,6 +107,42 @@ class ModelIdentity:
         trained = list(self.trained.items())
         buffers = sorted(self.buffers)
         return {_KEY: {"trained": trained, "frozen": self.frozen, "buffers": buffers}}
+
+
+class StoredTensors(NamedTuple):
+    """The roles of a model's tensors in a checkpoint, which decide where trial passes leave a choice.
+
+    Attributes:
+        shared: The names in the flat vector. Formats 1 and 2 record none.
+        constant: The names of the frozen parameters and constant buffers. Formats up to 6 record none.
+    """
+
+    shared: list[str]
+    constant: list[str]
+
+    def shared_among(self, names: Collection[str]) -> frozenset[str]:
+        """Return those of the module's tensor ``names`` that are in the flat vector."""
+        return _among(names, self.shared)
+
+    def constant_among(self, names: Collection[str]) -> frozenset[str]:
+        """Return those of the module's tensor ``names`` that are frozen or constant."""
+        return _among(names, self.constant)
+
+
+def stored_tensors(root: Path, meta: Mapping[str, Any]) -> StoredTensors | None:
+    """Read the roles from a commit's ``meta``, or else from the newest intact manifest in ``root``."""
+    round_ = 0  # It is needed only for an error message.
+    if not meta:
+        for round_ in reversed(CheckpointStore(root).rounds()):
+            with suppress(DamagedError):
+                meta = read_manifest(root / folder_name(round_)).meta
+                break
+    if not meta:
+        return None
+    if _KEY in meta:
+        identity = _stored_identity(meta[_KEY], round_)
+        return StoredTensors(list(identity.trained), list(identity.frozen))
+    return StoredTensors([_plain(name) for name, _ in meta.get("layout") or ()], [])
 
 
 class StoredFrozen:
@@ -292,6 +329,11 @@ def _same(stored: Digest, now: Digest) -> bool:
         return stored == now
     tolerance = _BUFFER_TOLERANCE * stored[0]  # relative to the sum of the buffer's magnitudes
     return all(isclose(old, new, abs_tol=tolerance) for old, new in zip(stored, now, strict=True))
+
+
+def _among(names: Collection[str], stored: Collection[str]) -> frozenset[str]:
+    stored = set(stored)
+    return frozenset(name for name in names if _plain(name) in stored)
 
 
 def _plain(name: str) -> str:

@@ -243,10 +243,7 @@ class From5(Migration):
 
 
 class From6(Migration):
-    """Upgrade from format 6, which read JSON as plain text, and did not correct momentum under compression.
-
-    ``ResumeInfo`` has what else its runs keep.
-    """
+    """Upgrade from format 6, which read JSON as plain text, and had no delay compensation."""
 
     @staticmethod
     def config(tree: Tree) -> None:
@@ -288,15 +285,12 @@ class From8(Migration):
 class From9(Migration):
     """Upgrade from format 9, whose 1-bit did not rotate, and which did not start ahead under two levels.
 
-    Its configurations name their ``block``, and ``ResumeInfo`` has what else its runs keep.
+    Its configurations name their ``block``.
     """
 
 
 class From10(Migration):
-    """Upgrade from format 10, in which DiLoCo had the usual step-ahead shift, and every tensor was encoded.
-
-    ``ResumeInfo`` has what its runs keep.
-    """
+    """Upgrade from format 10, in which every tensor was encoded."""
 
     @staticmethod
     def config(tree: Tree) -> None:
@@ -305,10 +299,7 @@ class From10(Migration):
 
 
 class From11(Migration):
-    """Upgrade from format 11, whose DiLoCo started further ahead, and whose server extrapolated every tensor.
-
-    ``ResumeInfo`` has what its runs keep.
-    """
+    """Upgrade from format 11, which had no evaluation function."""
 
     @staticmethod
     def config(tree: Tree) -> None:

@@ -62,10 +62,6 @@ DATA: Final = "data"
 """The key in versions.json of the data's fingerprint, which is null for local or online data."""
 NAMED_PARTIES: Final = "named parties"
 """The entry of that fingerprint which shows that the data define the parties."""
-FROZEN_NORMS: Final = "frozen normalisation layers"
-"""The key in versions.json of the number of normalisation layers that stay in evaluation mode."""
-ASKS_OWN_CODEC: Final = "own codecs declare"
-"""The key in versions.json which says that the run has asked a user's codec whether it is coarse."""
 OWN_FOLDERS: Final = "own folders"
 """The key in versions.json which says that each site has kept the folder that it asked for."""
 
@@ -258,7 +254,7 @@ class RunDir:
         metadata = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
-            _require_same_data(self.versions, first.get(DATA), facts[DATA])
+            _require_same_data(self.versions, first, facts[DATA])
             metadata = first | {"resumed": [*first.get("resumed", []), metadata]}
             for start in (metadata, *metadata["resumed"]):  # Format 14 and earlier have a script's arguments.
                 if isinstance(start, dict) and isinstance(start.get("command"), list):
@@ -587,11 +583,14 @@ def resume_hint(config: Config, run_dir: Path | None, options: Sequence[str], be
     return f"hpc-fl: to resume from round {saved_rounds[-1]}, once the cause is fixed: {command}\n"
 
 
-def _require_same_data(versions: Path, before: Any, now: Mapping[str, Any] | None) -> None:
-    """Raise :class:`ConfigError` if the fingerprint stored in ``versions`` differs from ``now``."""
+def _require_same_data(versions: Path, first: Mapping[str, Any], now: Mapping[str, Any] | None) -> None:
+    """Raise :class:`ConfigError` if the fingerprint in the ``first`` session's facts differs from ``now``."""
     from hpc_fl.data.fingerprint import disagreement  # imports numpy, which the launcher avoids
 
+    before = first.get(DATA)
     try:
+        if now and first.get("format", 3) < 7:  # These formats describe the inputs as rounded to float32.
+            now = {key: value for key, value in now.items() if key not in ("type of x", "form of a batch")}
         difference = disagreement({"the beginning": before, "present": now}) if before and now else ""
     except (TypeError, ValueError, KeyError, AttributeError) as error:
         difference = f"the stored fingerprint is damaged ({error!r})"

@@ -354,13 +354,17 @@ class LookaheadMixer(EncodedMixer):
         return {node: dict(vars(kept)) for node, kept in self._kept.items()}
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
-        """Load copies from a result of :meth:`state`.
+        """Load copies from a result of :meth:`state`, or from CHOCO's.
 
         Every rank must call this with states of the same round, and continue with the same matrix.
         """
         self.reset()
         for node in self._nodes:
             if saved := state.get(node):
+                # CHOCO has the same public copies and pulls, but no trend and no residual.
+                if "trend" not in saved:
+                    zeros = torch.zeros_like(saved["public"])
+                    saved = {"trend": zeros, "residual": zeros, **saved}
                 self._kept[node] = _NodeState(*(saved[name].clone() for name in STATE_NAMES))
 
     def reset(self) -> None:

@@ -4,18 +4,19 @@ A pretrained backbone's weights fit its stored statistics. In training mode, Bat
 batch statistics instead, and overwrite the stored ones.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 
 from torch import nn
 
 
-def hold_frozen_norms(module: nn.Module) -> None:
+def hold_frozen_norms(module: nn.Module, exempt: Collection[nn.Module] = ()) -> None:
     """Make ``train()`` skip the normalisation layers that are now both frozen and in evaluation mode.
 
     The layers themselves ignore the call, so this also holds in a user's local training function.
+    The layers in ``exempt`` are not held.
     """
-    for layer in _frozen_norms(module, frozen_around=False):
+    for layer in set(_frozen_norms(module, frozen_around=False)) - set(exempt):
         # Unlike a closure, a partial follows the layer into a deep copy.
         vars(layer)["train"] = partial(_stay_in_evaluation_mode, layer)
 

@@ -32,8 +32,6 @@ LONG_SHIFT: Final = Shift(share=0.3, most=1.5)
 """For DiLoCo with an adaptive local optimiser under rotated 1-bit, whose short runs lose several points with
 the usual shift. DiLoCo's default gain of 7 reaches the bound.
 """
-FORMAT_11_LONG_SHIFT: Final = Shift(share=0.3, most=2.0)
-"""The long shift of the stored runs that began with it. It can make a run oscillate near its lowest loss."""
 
 
 def write_shift(

@@ -212,9 +212,11 @@ class LocalBuffers:
         return self._kept
 
     def restore(self, state: PartyStates) -> None:
-        """Replace the stored tensors with a result of :meth:`state`."""
+        """Load a result of :meth:`state`. A tensor that a party lacks there gets its initial value."""
         self._kept.clear()
-        self._kept.update({party: dict(buffers) for party, buffers in state.items()})
+        for party, buffers in state.items():
+            missing = {name: tensor.clone() for name, tensor in self._initial.items() if name not in buffers}
+            self._kept[party] = {**buffers, **missing}
 
 
 class Executor(Protocol):

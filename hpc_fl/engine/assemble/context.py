@@ -32,7 +32,7 @@ from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
@@ -187,9 +187,6 @@ class RunContext:
             cohort=self.drawn,
             buffers=self.buffers,
             min_sites=self.min_sites,
-            unrotated_gossip=self.before.earlier_gossip,
-            unnamed_gossip_rules=self.before.unnamed_gossip_rules,
-            uncompensated=self.before.uncompensated,
         )
 
 
@@ -272,7 +269,7 @@ def make_context(
 
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
         # standardised, which float32 holds well.
-        if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:
+        if takes_float64(built.module) and parties.recipe is None and parties.linked is None:
             parties.close()
             float64 = True
             parties = make_parties(
@@ -396,8 +393,7 @@ def _with_training(
         guard=guard,
         function=given.local,
         party_names=parties.names,
-        shares_frozen=placed.before.shares_frozen,
-        weighs_by_size=placed.before.weighs_by_size,
+        accepts_frozen_writes=FROZEN_WRITES in placed.before.accepted,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
@@ -459,11 +455,7 @@ def _plan_training(
     stages = placed.stages
 
     work = make_work(config, built.trial, parties, transport, given.schedule)
-    # A resumed run keeps the behaviour of the release that began it.
-    if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
-        work = replace(work, keep_optimizer=False)
-    if not placed.before.fixed_groups:
-        work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
+    work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

@@ -102,10 +102,10 @@ def module_for_parties(
         warnings += mask_warnings(asked, built.trial.call, parties)
     built = replace(built, warnings=tuple(warnings))
 
-    built = with_changing_frozen(asked, built, parties, world, before)
+    built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:
         kept.keep_frozen(built)
-    return built if asked.training.local is None else trained_by_function(built, before)
+    return built if asked.training.local is None else trained_by_function(asked, built, before.tensors)
 
 
 def place_model(
@@ -123,7 +123,7 @@ def place_model(
     device = main_device(asked, world.local_rank)
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     hook = partial(watching_hook, callbacks, transport)
-    compression = plan_compression(config, transport.size, built.module, before=before, watching_hook=hook)
+    compression = plan_compression(config, transport.size, built.module, watching_hook=hook)
 
     hosted = len(parties.store.party_ids)
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
@@ -141,7 +141,7 @@ def place_model(
             groups = [declare(group, MACHINE) for group in (transport, party) if group is not None]
             task = SplitTask(config, built, parties, workers)
             planned = plan_split(task, footprint, world=everyone, groups=groups, resumed=before.resumed)
-            flat, stages = planned.place(everyone, party, before)
+            flat, stages = planned.place(everyone, party)
         parties = _data_on(parties, flat.device)
         if config.parallel.total > 1:
             parallel = config.parallel.model_copy(update=stages.settings())

@@ -95,8 +95,12 @@ class Rounds(ABC):
 
     def _register_local_training(self, optimizer: OptimizerSpec) -> None:
         """Register the parties' local buffers, personal parameters and optimiser state."""
+        buffers = self.buffers
+        self.registry.add_parties(
+            "buffer", buffers.state, buffers.restore, Placement(buffers.place), optional=True
+        )
+        self.registry.rollback.track(buffers.state())
         add = partial(self.registry.add_party_dict, rollback=True, optional=True)
-        add("buffer", self.buffers.state(), Placement(self.buffers.place))
         add("function", self.buffers.function_state)
         placement = optimizer_placement(self.model, optimizer)
         add("optimizer", self.executor.optimizers, placement, rollback=False)

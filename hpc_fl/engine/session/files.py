@@ -19,8 +19,7 @@ from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
 from hpc_fl.core.telemetry.trackers import TRACKERS, MLflowCrashSink
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.rundir import ASKS_OWN_CODEC, DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
-from hpc_fl.models.frozen_norms import held_norms
+from hpc_fl.engine.rundir import DATA, GIVEN, OWN_FOLDERS, RunDir
 
 
 def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...]) -> None:
@@ -36,8 +35,6 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
         "threads": torch.get_num_threads(),
         GIVEN: list(given),
         DATA: None if changing else context.parties.fingerprint(),
-        FROZEN_NORMS: len(held_norms(context.model.module)),
-        ASKS_OWN_CODEC: True,
     }
     if context.config.data.local:
         facts[OWN_FOLDERS] = True

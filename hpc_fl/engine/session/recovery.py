@@ -28,7 +28,6 @@ from hpc_fl.elastic.loop import Attempt
 from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.rescue import read_checkpoint, read_rescues
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.callbacks.commits import UNREPORTED, RoundCommits
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
@@ -229,9 +228,7 @@ class Recovery:
         if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
             self._note(f"from round {rounds_done + 1} on {text}")
 
-    def make_commits(
-        self, context: RunContext, rounds: Rounds, rounds_done: int, before: ResumeInfo
-    ) -> RoundCommits | None:
+    def make_commits(self, context: RunContext, rounds: Rounds, rounds_done: int) -> RoundCommits | None:
         """Report what was recovered, and return the callback that commits an elastic run's rounds."""
         recovery = self._describe(rounds_done)
         if self._elastic is None:
@@ -239,7 +236,7 @@ class Recovery:
         attempt = self._elastic.attempt
         drops = context.config.elastic.residuals == "drop"
         # Replicas of the inner state would undo the savings of a lossy codec.
-        drops_inner = context.config.exchange.compresses and not before.replicates_inner_state
+        drops_inner = context.config.exchange.compresses
 
         def droppable(name: str) -> bool:
             return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))

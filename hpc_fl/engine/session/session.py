@@ -15,7 +15,7 @@ from torch import nn
 from hpc_fl.checkpoint import Snapshot
 from hpc_fl.checkpoint.best_round import describe_better_round
 from hpc_fl.checkpoint.identity import require_same_model
-from hpc_fl.checkpoint.migrations import migrate_checkpoint
+from hpc_fl.checkpoint.migrations import FORMAT, migrate_checkpoint
 from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.split.original_parameters import OriginalParameters
 from hpc_fl.comm.gate.failures import show_own_notes
@@ -373,7 +373,7 @@ class Session:
 
         audit = make_audit_log(folder, context, privacy)
         score_sharing = self._agreement.make_score_sharing(context, folder)
-        commits = self._recovery.make_commits(context, rounds, rounds_done, self._before)
+        commits = self._recovery.make_commits(context, rounds, rounds_done)
         optional = privacy, limits, audit, score_sharing, self._own_report, copies
         callbacks = [callback for callback in (*optional, *self._callbacks, commits) if callback is not None]
         federation = Federation(
@@ -385,6 +385,11 @@ class Session:
 
     def _resume(self, snapshot: Snapshot) -> None:
         """Migrate a checkpoint to today's format and continue from it."""
+        if self._before.other_arithmetic and snapshot.format < FORMAT and not self._recovery.repeated:
+            self.note(
+                "this run began with a release before 0.8.0, and continues with today's arithmetic, so its "
+                "further rounds may differ from those of that release"
+            )
         if snapshot.format == 1:  # its migration computes with the tensors
             snapshot = snapshot.materialized()
         migrate_checkpoint(snapshot, self.context.model)

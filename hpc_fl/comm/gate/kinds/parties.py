@@ -6,7 +6,8 @@ from hpc_fl.comm.gate.kind import MessageKind
 
 RESUME_STATE: Final = MessageKind(
     "start of a resumed run",
-    "from the first rank only: the stored preprocessing, the parties' names and the number of classes",
+    "from the first rank only: the stored preprocessing, the parties' names, the number of classes and the "
+    "names of the model's shared and constant tensors",
     "what all sites agreed on when the run began, which is new only to a site that joins later",
 )
 PARTY_METADATA: Final = MessageKind(

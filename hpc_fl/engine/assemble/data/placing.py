@@ -36,7 +36,7 @@ def place_parties(
         raise ConfigError(f"comm.servers: got {servers}, expected at most half of {ranks} ranks")
     balanced = data.place(sizes, ranks - servers) + ((),) * servers
     # The groups of a hierarchical topology follow from the placement.
-    if ranks == 1 or topology is None or "group" in topology.options() or before.earlier_gossip:
+    if ranks == 1 or topology is None or "group" in topology.options():
         return balanced
 
     names = () if before.unnamed_nodes else names

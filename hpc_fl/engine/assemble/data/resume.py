@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from hpc_fl.checkpoint.agreement import on_root
+from hpc_fl.checkpoint.identity import StoredTensors, stored_tensors
 from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.checkpoint.rejoin import parties_in, parties_of
 from hpc_fl.comm.gate import declare
@@ -13,16 +14,18 @@ from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE, TWO_SITES, UNDECLARED_MESSAGES
-from hpc_fl.config.section import Custom
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo, flags_of_format
-from hpc_fl.engine.rundir import ASKS_OWN_CODEC, FROZEN_NORMS, RunDir
+from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, ResumeInfo, flags_of_format
+from hpc_fl.engine.rundir import RunDir
 
-_STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
-"""The first run format with step-ahead error feedback, for each value of ``exchange.levels``."""
-_REFUSED_SINCE: Final = {NOISE_WITHOUT_GUARANTEE: 15, TWO_SITES: 15, UNDECLARED_MESSAGES: 15}
-"""The first run format in which each case had to be listed in ``accept``."""
+_REFUSED_SINCE: Final = {
+    FROZEN_WRITES: 8,
+    NOISE_WITHOUT_GUARANTEE: 15,
+    TWO_SITES: 15,
+    UNDECLARED_MESSAGES: 15,
+}
+"""The first run format in which each case was refused."""
 
 
 def read_resume_info(
@@ -52,10 +55,9 @@ def read_resume_info(
             parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
-        trains_all_norms = began and not first.facts().get(FROZEN_NORMS)
-        asks_codec = not began or ASKS_OWN_CODEC in first.facts()
         unguarded = first.predates_model_guard()
-        return [recipe, *parties, _first_format(first), began, unguarded, trains_all_norms, asks_codec]
+        tensors = stored_tensors(first.checkpoints, meta or {})
+        return [recipe, *parties, _first_format(first), began, unguarded, tensors]
 
     def own_recipe(party: str) -> Preprocessing | None:
         for folder in (first, rank_folder):
@@ -66,17 +68,13 @@ def read_resume_info(
 
     # Rank 0 reads its folder, and tells the others.
     stored = on_root(declare(transport, RESUME_STATE), kept)
-    recipe, names, classes, run_format, began, unguarded, trains_all_norms, asks_codec = stored
-    uncompensated = isinstance(config.exchange.codec, Custom) and not asks_codec
-    predates_step_ahead = run_format < _STEPS_AHEAD_SINCE[config.exchange.levels]
+    recipe, names, classes, run_format, began, unguarded, tensors = stored
 
     # A site goes by its own folder too, so that a lead gains nothing by calling a run old.
     own_format = _first_format(rank_folder) if config.data.local else run_format
     accepted = {entry for entry, since in _REFUSED_SINCE.items() if max(run_format, own_format) < since}
 
     flags = flags_of_format(run_format)
-    if unguarded:
-        flags["shares_frozen"] = True
     if config.data.name != "text":
         flags["drops_numeric_answers"] = False
     return ResumeInfo(
@@ -86,9 +84,7 @@ def read_resume_info(
         classes=classes,
         resumed=began,
         unguarded=unguarded,
-        trains_all_norms=trains_all_norms,
-        starts_from_global_model=predates_step_ahead or uncompensated,
-        uncompensated=uncompensated,
+        tensors=None if tensors is None else StoredTensors(*tensors),
         accepted=frozenset(accepted.difference(forbidden)),
         **flags,
     )

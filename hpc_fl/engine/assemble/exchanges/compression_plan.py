@@ -23,7 +23,6 @@ from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS, CodecSection
 from hpc_fl.config.modes import Mode
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.exchanges.codec import declared_codec
 from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle, has_outer_momentum, is_adaptive
 from hpc_fl.engine.assemble.exchanges.exact import default_exact, named_exact, padding_rows
@@ -31,7 +30,7 @@ from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.errors import few
-from hpc_fl.strategies.step_ahead import FORMAT_11_LONG_SHIFT, LONG_SHIFT, USUAL_SHIFT, Shift
+from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
 
 
 @dataclass(frozen=True)
@@ -44,7 +43,6 @@ class CompressionPlan:
         shift: How far the parties start ahead, if they do.
         bounds_extrapolation: Whether the server keeps to its stable extrapolation under any local optimiser.
         exact: The names of the parameters that are sent as float32.
-        extrapolates_exact: Whether the server extrapolates those parameters too, as in stored runs.
         padding: By parameter name, the row of an embedding that is sent as float32.
         unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
     """
@@ -54,7 +52,6 @@ class CompressionPlan:
     shift: Shift = USUAL_SHIFT
     bounds_extrapolation: bool = False
     exact: frozenset[str] = frozenset()
-    extrapolates_exact: bool = False
     padding: Mapping[str, int] = field(default_factory=dict)
     unrotated: frozenset[str] = frozenset()
 
@@ -93,7 +90,6 @@ def plan_compression(
     ranks: int,
     module: nn.Module | None = None,
     *,
-    before: ResumeInfo = NEW_RUN,
     watching_hook: Callable[[], str | None] = lambda: None,
 ) -> CompressionPlan:
     """Decide how a run compresses.
@@ -102,7 +98,6 @@ def plan_compression(
         config: The configuration, whose codec is no longer ``auto``.
         ranks: The number of ranks that exchange updates.
         module: The whole model, which may be deferred. With None, no parameter is treated apart.
-        before: What a resumed run keeps from its beginning.
         watching_hook: Returns the name of a callback's hook that relies on parties starting from the global
             model. It is called only if nothing else decides, so that it may communicate.
 
@@ -110,27 +105,22 @@ def plan_compression(
         ConfigError: If ``exchange.exact`` does not fit the model or the strategy.
     """
     why_not_ahead = why_no_step_ahead(config, ranks)
-    if why_not_ahead is None and before.starts_from_global_model:
-        why_not_ahead = "the run began without it"
     if why_not_ahead is None and (hook := watching_hook()):
         why_not_ahead = f"a callback has {hook}"
-    plan = CompressionPlan(config.exchange.codec, why_not_ahead, extrapolates_exact=before.extrapolates_exact)
+    plan = CompressionPlan(config.exchange.codec, why_not_ahead)
 
     # A rotating codec under an adaptive local optimiser and DiLoCo's momentum gets a longer shift.
     rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
-    if rotates_ahead and is_adaptive(config) and has_outer_momentum(config) and not before.usual_shift:
-        if before.overshoots:
-            plan = replace(plan, shift=FORMAT_11_LONG_SHIFT)
-        else:
-            # The long shift and the extrapolation both make up for the delay. In full, they overshoot.
-            plan = replace(plan, shift=LONG_SHIFT, bounds_extrapolation=True)
+    if rotates_ahead and is_adaptive(config) and has_outer_momentum(config):
+        # The long shift and the extrapolation both make up for the delay. In full, they overshoot.
+        plan = replace(plan, shift=LONG_SHIFT, bounds_extrapolation=True)
 
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
 
     # A server rate that suits a codec's own units would hardly move a tensor that bypasses the codec.
-    suits_codec = declared_codec(config.exchange.codec).keeps_units or before.exact_under_signs
-    takes_default = config.exchange.exact is None and suits_codec and not before.encodes_all
+    suits_codec = declared_codec(config.exchange.codec).keeps_units
+    takes_default = config.exchange.exact is None and suits_codec
     exact = default_exact(config, module) if takes_default else named_exact(config, module)
     if config.exchange.compresses and not codec_is_idle(config, ranks):
         plan = replace(plan, exact=exact)

@@ -70,7 +70,7 @@ def compensation_options(
     lookahead = delay.extrapolation(strategy, local_is_adaptive=is_adaptive(config))
     if bounds_extrapolation:
         lookahead = min(lookahead, strategy.longest_lookahead())
-    return {"lookahead": 0.0 if context.uncompensated else lookahead, "guard": guard}
+    return {"lookahead": lookahead, "guard": guard}
 
 
 def accuracy_warnings(config: Config, ranks: int, *, starts_ahead: bool = False) -> Iterator[str]:

@@ -144,7 +144,7 @@ def make_exchange(
             tracked=bool(paired_buffers(config, strategy)),
             bounds_extrapolation=plan.bounds_extrapolation,
         )
-    if plan.exact and not plan.extrapolates_exact:
+    if plan.exact:
         options["undelayed"] = exact.hidden
         if plan.exact >= {segment.name for segment in model.shared_segments}:
             options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.

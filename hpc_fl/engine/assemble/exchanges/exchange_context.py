@@ -34,9 +34,6 @@ class ExchangeContext:
         buffers: The personal parameters and local buffers of the hosted parties.
         min_sites: The fewest contributing ranks that a site's policy demands for a secure sum.
         opened: Decides whether a secure sum may be opened.
-        unrotated_gossip: Whether the run began before top-k gossip rotated its basis.
-        unnamed_gossip_rules: Whether the run began before the rules of compressed gossip had names.
-        uncompensated: Whether the run began before a user's codec could get the server's extrapolation.
         is_lean: Whether the working model serves as the outbox, and as the second buffer of its residual.
     """
 
@@ -53,9 +50,6 @@ class ExchangeContext:
     buffers: LocalBuffers
     min_sites: int = 0
     opened: OpenedSums = field(default_factory=OpenedSums)
-    unrotated_gossip: bool = False
-    unnamed_gossip_rules: bool = False
-    uncompensated: bool = False
     is_lean: bool = False
 
     @property

@@ -95,14 +95,17 @@ def _mixer_of(
     return replace(mixers, period=schedule.period or 1)
 
 
-def _run_of(config: Config, codec: Codec, n: int, schedule: Schedule, *, is_earlier: bool) -> GossipRun:
-    """Describe a run for the rules that choose its gossip method, with ``is_earlier`` as older releases did.
+def _run_of(
+    config: Config, codec: Codec, n: int, schedule: Schedule, *, is_plain_method: bool = False
+) -> GossipRun:
+    """Describe a run for the rules that choose its gossip method.
 
+    ``is_plain_method`` describes it as under ``exchange.gossip.method: lookahead``.
     ``lasts`` says whether the local optimiser's momentum outlasts a round.
     """
     steps = config.training.steps
     optimizer = config.training.optimizer
-    is_earlier = is_earlier or config.exchange.gossip.method == "lookahead"
+    is_earlier = is_plain_method or config.exchange.gossip.method == "lookahead"
     if is_earlier:
         lasts = config.keeps_optimizer and (steps or FEW_STEPS) < FEW_STEPS
     else:
@@ -125,16 +128,13 @@ def _configured_choice(config: Config, run: GossipRun) -> Choice:
 def _choice_of(context: ExchangeContext, schedule: Schedule, n: int) -> tuple[GossipRun, Choice]:
     config = context.config
     codec = make_codec(config.exchange.codec, context.model, config.seed)
-    run = _run_of(config, codec, n, schedule, is_earlier=context.unnamed_gossip_rules)
-    choice = _configured_choice(config, run)
-    if context.unrotated_gossip:
-        return run, choice.unrotated()
-    return run, choice
+    run = _run_of(config, codec, n, schedule)
+    return run, _configured_choice(config, run)
 
 
 def configured_mixers(config: Config, codec: Codec, n: int, schedule: Schedule) -> TrainingMixers:
-    """Return the method of a new run for its models of n parameters."""
-    return _configured_choice(config, _run_of(config, codec, n, schedule, is_earlier=False)).models
+    """Return the method of a run for its models of n parameters."""
+    return _configured_choice(config, _run_of(config, codec, n, schedule)).models
 
 
 def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, str]:
@@ -143,7 +143,7 @@ def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, s
     if choice.rule is None or run.n <= 1:
         return {}
     # Compare the rule's choice with what a user would get by naming its method.
-    earlier = _run_of(context.config, run.codec, run.n, schedule, is_earlier=True)
+    earlier = _run_of(context.config, run.codec, run.n, schedule, is_plain_method=True)
     plain = choose(earlier, str(choice.models.method), context.config.exchange.gossip.step)
     has_others = bool(make_decentralised(context.config).travels(run.n))
     is_plain = plain.models == choice.models and (plain.others == choice.others or not has_others)

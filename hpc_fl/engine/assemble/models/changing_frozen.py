@@ -26,7 +26,6 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ModelError, TraceError, few
 from hpc_fl.models.deferred import materialize
@@ -47,13 +46,13 @@ _ADVICE: Final = (
 
 
 def with_changing_frozen(
-    config: Config, built: BuiltModule, parties: Parties, world: Transport, before: ResumeInfo
+    config: Config, built: BuiltModule, parties: Parties, world: Transport
 ) -> BuiltModule:
     """Add the frozen parameters that each party keeps to the trial's findings. Every rank must call this."""
     # The mean of the parties' own state is sent for testing, which a protected run must ask for by a rule.
     protected = config.data.local or config.exchange.secure is not None or is_private(config)
     own_steps = config.training.local is not None or config.mode is Mode.VERTICAL
-    if protected or own_steps or before.shares_frozen or len(parties.sizes) == 1:
+    if protected or own_steps or len(parties.sizes) == 1:
         return built
     if not frozen_parameters(built.module):
         return built

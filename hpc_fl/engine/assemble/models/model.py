@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
 from inspect import signature
@@ -21,6 +22,7 @@ import torch
 from torch import nn
 
 from hpc_fl import data, models
+from hpc_fl.checkpoint.identity import StoredTensors
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
@@ -163,7 +165,7 @@ def make_model(
         ModelError: If the module cannot take the data.
     """
     # Callers load a stored run's statistics into the model, which must then not be constants.
-    built = make_module(config, dataset, device, user, before=ResumeInfo(trains_all_norms=True))
+    built = make_module(config, dataset, device, user, holds_norms=False)
     return flatten_whole(config, built, transport), built.trial
 
 
@@ -176,6 +178,7 @@ def make_module(
     deferred: bool = False,
     sharded: bool = False,
     room: Mapping[torch.device, float] | None = None,
+    holds_norms: bool = True,
     before: ResumeInfo = NEW_RUN,
 ) -> BuiltModule:
     """Build this rank's module from the seed, and check it with a trial forward pass.
@@ -189,6 +192,7 @@ def make_module(
         sharded: Whether deferred weights are for tensor parallelism. The module is then on its
             :func:`planning_device`.
         room: The free bytes of the GPUs on which deferred weights may stay until :func:`initial_values`.
+        holds_norms: Whether normalisation layers that are frozen and in evaluation mode stay so.
         before: What a resumed run keeps from its beginning.
 
     Raises:
@@ -214,9 +218,11 @@ def make_module(
             fallback = None
         _check_complex_parameters(config, module)
         trainable = frozenset(name for name, param in module.named_parameters() if param.requires_grad)
+        if before.tensors is not None:  # Any other parameter stays frozen if a trial freezes it.
+            trainable = before.tensors.shared_among(trainable)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
-        if not before.trains_all_norms:
-            hold_frozen_norms(module)
+        if holds_norms:
+            hold_frozen_norms(module, exempt=_without_constants(config, module, before.tensors))
         keep_resident(module, room or {})
         if deferred and choose_split(config).kind is SplitKind.UNTRACED:
             start_lending(module, largest_layer_bytes(module, config.parallel.total))
@@ -226,8 +232,7 @@ def make_module(
         else:
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
-    if not before.frozen_by_trial:
-        tried = _without_freezing_by_trial(tried, trainable)
+    tried = _without_freezing_by_trial(tried, trainable)
 
     # Reject what the trial has shown not to work. ``training.rest`` is set only under Muon.
     if config.calls_model and config.training.rest is not None and not tried.matrices:
@@ -249,6 +254,24 @@ def make_module(
             "learn nothing from each other. Leave at least one parameter shared."
         )
     return replace(tried, shared_shapes=shapes, fallback=fallback, restore_kernels=factory.restore_kernels)
+
+
+def _without_constants(config: Config, module: nn.Module, stored: StoredTensors | None) -> list[nn.Module]:
+    """Return the layers that have buffers, but no constant one in a checkpoint. The run has trained them."""
+    if stored is None:
+        return []
+    constants = stored.constant_among(dict(module.named_buffers()))
+    layers = []
+    for prefix, layer in module.named_modules():
+        # A checkpoint says nothing about a non-persistent buffer, or about one that has a rule.
+        recorded = []
+        for name, _ in layer.named_buffers(prefix, recurse=False):
+            is_persistent = name.rpartition(".")[2] not in layer._non_persistent_buffers_set
+            if is_persistent and not any(fnmatchcase(name, pattern) for pattern in config.training.buffers):
+                recorded.append(name)
+        if recorded and constants.isdisjoint(recorded):
+            layers.append(layer)
+    return layers
 
 
 def _without_freezing_by_trial(tried: BuiltModule, trainable: frozenset[str]) -> BuiltModule:
@@ -327,7 +350,7 @@ def _try_module(
     config: Config, dataset: data.Dataset, module: nn.Module, device: torch.device, before: ResumeInfo
 ) -> BuiltModule:
     """Run the trial passes, and return their findings. The shared shapes and the fallback are left empty."""
-    source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
+    source = in_float64(dataset.train) if takes_float64(module) else dataset.train
     batch = example_of(source, 2, device)
     single = example_of(source, 1, device)
     # Under differential privacy, the trials run inside a guard that keeps the samples out of the module.
@@ -378,9 +401,9 @@ def _may_be_binary(config: Config, trial: TrialResult) -> bool:
     return config.training.loss != "mse"
 
 
-def takes_float64(module: nn.Module, before: ResumeInfo) -> bool:
+def takes_float64(module: nn.Module) -> bool:
     """Return whether the module gets float64 inputs as they are, and not rounded to float32."""
-    return input_dtype(module) is torch.float64 and not before.rounds_float64
+    return input_dtype(module) is torch.float64
 
 
 @contextmanager

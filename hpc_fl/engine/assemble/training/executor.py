@@ -58,8 +58,7 @@ class ExecutorContext:
         guard: Checks the main thread's model in a run with noise, and is None otherwise.
         function: The user's local training function, if any.
         party_names: The parties' names by id for that function, if they have any.
-        shares_frozen: Whether a resumed run began by letting parties share a frozen parameter that changes.
-        weighs_by_size: Whether a resumed run began by weighting a custom loss's micro-batches by size.
+        accepts_frozen_writes: Whether a leak through a frozen parameter gets a warning instead of an error.
     """
 
     config: Config
@@ -72,8 +71,7 @@ class ExecutorContext:
     guard: ModelGuard | None = None
     function: LocalFunction | None = None
     party_names: tuple[str, ...] = ()
-    shares_frozen: bool = False
-    weighs_by_size: bool = False
+    accepts_frozen_writes: bool = False
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -203,7 +201,7 @@ def make_executor(
 
     # Watch for changes to frozen parameters, which would leak between parties that share the module.
     parties_share_module = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
-    refuses = parties_share_module and not context.shares_frozen
+    refuses = parties_share_module and not context.accepts_frozen_writes
     # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
     warns = not context.config.data.local
     if refuses or warns:
@@ -230,5 +228,5 @@ def _gradient_executor(
 
     backward = None
     if context.stages is not None:
-        backward = context.stages.make_backward(model, store, work, by_size=context.weighs_by_size)
+        backward = context.stages.make_backward(model, store, work)
     return LoopExecutor(model, store, work, buffers, backward)

@@ -7,13 +7,15 @@ from typing import Any
 
 import torch
 
+from hpc_fl.checkpoint.identity import StoredTensors
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.core.flat import personal_names
 from hpc_fl.core.slots import running_statistics
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.assemble.parts import personal_patterns
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction
@@ -74,11 +76,12 @@ def _function(
     return function
 
 
-def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
+def trained_by_function(config: Config, built: BuiltModule, stored: StoredTensors | None) -> BuiltModule:
     """Correct the trial's findings for a model whose ``forward`` may only score it, as a GAN's does.
 
     A scalar from ``forward`` is the model's loss even if the data have labels. Normalisation layers that
-    ``forward`` does not call may still be trained, so their running statistics are averaged.
+    ``forward`` does not call may still be trained, so their running statistics are averaged, unless the
+    ``stored`` checkpoint of a resumed run does not share them.
     """
     module = built.module.train()
     trial = built.trial
@@ -86,11 +89,16 @@ def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
         trial = replace(
             trial, outputs=torch.zeros(0, dtype=torch.float32), call=replace(trial.call, own_loss=True)
         )
-    if not before.statistics_from_trial:
-        # The layer of each running statistic, by the buffer's name.
-        layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in running_statistics(module)}
-        trial = replace(trial, changing=trial.changing | {name for name in layers if layers[name].training})
-    return replace(built, trial=trial)
+
+    # The layer of each running statistic, by the buffer's name.
+    layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in running_statistics(module)}
+    statistics = {name for name in layers if layers[name].training}
+    if stored is not None:
+        # Counters and personal statistics stay with their party, so no checkpoint shares them.
+        floating = {name for name in statistics if module.get_buffer(name).is_floating_point()}
+        averaged = floating - personal_names(personal_patterns(config), module)
+        statistics -= averaged - stored.shared_among(averaged)
+    return replace(built, trial=replace(trial, changing=trial.changing | statistics))
 
 
 def keeps_metrics_private(config: Config) -> bool:

@@ -76,7 +76,7 @@ def judges_by_own_models(context: RunContext, test: OwnTest | None) -> bool:
     The own models have no noise, so choosing a round by their scores would void epsilon.
     """
     config = context.config
-    is_default = config.evaluate.monitor is None and not context.before.monitors_mean_model
+    is_default = config.evaluate.monitor is None
     return is_default and test is not None and is_personalised(context) and not is_private(config)
 
 

@@ -31,8 +31,6 @@ _LEAST_AT_SITES: Final = 128
 _SMALL_ELEMENTS: Final = 1 << 22
 _SMALL_PRODUCTS: Final = 1 << 34
 """Scoring is cheap if it reads so few numbers and takes so few multiplications: a second on one core."""
-_LARGE_BYTES: Final = 256 << 20
-"""Runs up to format 6 did not score parties on more data than this, unless their rounds read half of it."""
 
 
 @dataclass(frozen=True)
@@ -74,8 +72,6 @@ def plan_party_scoring(context: RunContext) -> PartyScoring:
     is_readable = judged.whole or (judged.on_demand and (judged.held_out or not parties.store.sequential))
     if not config.evaluate.parties or not is_readable or config.mode is Mode.VERTICAL:
         return PartyScoring(config.evaluate.parties and is_readable)
-    if config.evaluate.samples is None and context.before.scores_all_samples:
-        return PartyScoring(judged.held_out or not judged.on_demand or _scored_by_format_6(context))
     # A table's scores need all of a party's people, and its models are small.
     if config.evaluate.samples == "all" or parties.recipe is not None:
         return PartyScoring(True)
@@ -153,17 +149,3 @@ def _is_cheap(context: RunContext, passes: int) -> bool:
     if not context.parties.judged.on_demand:  # All ranks have samples of one shape.
         return not is_costly
     return not max_over_ranks(declare(context.transport, SAMPLE_SIZE), int(is_costly))
-
-
-def _scored_by_format_6(context: RunContext) -> bool:
-    """Return whether format 6 scored the parties: if rounds read half of the data, or the data are small."""
-    config = context.config
-    parties = context.parties
-    steps = context.work.steps
-    total = int(parties.sizes.sum())
-    read = total if steps.steps is None else steps.steps * (steps.batch_size or total) * config.parties
-    if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
-        return True
-    sample = example_of(parties.dataset.train, 1, torch.device("cpu"))
-    nbytes = sum(tensor.nbytes for tensor in sample.tensors())
-    return total * max_over_ranks(declare(context.transport, SAMPLE_SIZE), nbytes) <= _LARGE_BYTES

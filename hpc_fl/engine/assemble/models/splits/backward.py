@@ -20,19 +20,16 @@ from hpc_fl.training.objectives.losses import CustomLoss, Loss, batch_loss, batc
 from hpc_fl.training.objectives.objective import OwnLoss, loss_shares, mean_loss
 
 
-def pipeline_backward(
-    model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False, by_size: bool = False
-) -> Backward:
+def pipeline_backward(model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False) -> Backward:
     """Return the function that runs a batch forward and backward through the pipeline stages.
 
-    With ``batched``, it takes a list of batches instead of (x, y). With ``by_size``, the micro-batches of a
-    user's loss are weighted by their sizes, as in runs of earlier releases.
+    With ``batched``, it takes a list of batches instead of (x, y).
     """
     loss = work.loss
     is_divided = stages.plan.options.microbatches > 1
     # The leading arguments of each backward function. ``smallest`` is the fewest rows of a micro-batch.
     given = model, stages, loss, work.steps.smallest
-    if is_divided and isinstance(loss, CustomLoss) and not by_size:
+    if is_divided and isinstance(loss, CustomLoss):
         return partial(_backward_custom_batches if batched else _backward_custom, *given)
     check = OwnLossCheck(model, stages, loss) if is_divided and isinstance(loss, OwnLoss) else None
     return partial(_backward_batches, *given, check) if batched else partial(_backward, *given)

@@ -11,7 +11,6 @@ from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.parallel.display import TimelineEntry
 from hpc_fl.parallel.traced.plan import Plan
@@ -66,9 +65,7 @@ class PlannedSplit(Protocol):
     def require_fit(self, rank: int, world: Transport) -> None:
         """Raise ModelError on all ranks if the stages of a ``rank`` in its party cannot fit."""
 
-    def place(
-        self, world: Transport, party: Transport | None, before: ResumeInfo
-    ) -> tuple[FlatModel, Stages]:
+    def place(self, world: Transport, party: Transport | None) -> tuple[FlatModel, Stages]:
         """Load this rank's layers on their devices, and flatten them. Every rank must call this.
 
         Raises:
@@ -92,13 +89,8 @@ class Stages(Protocol):
     def around(self, function: Callable[_Arguments, _Returned]) -> Callable[_Arguments, _Returned]:
         """Return a user's function in a form that can call the model."""
 
-    def make_backward(
-        self, model: FlatModel, store: PartyStore, work: LocalWork, *, by_size: bool
-    ) -> Backward:
-        """Return the function that runs a batch forward and backward.
-
-        With ``by_size``, a user's loss weights micro-batches by their sizes, as in runs of earlier releases.
-        """
+    def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:
+        """Return the function that runs a batch forward and backward."""
 
     def last_step(self) -> tuple[list[TimelineEntry], list[TimelineEntry]] | None:
         """Return a pipeline's planned and measured timeline, or None. The party's ranks must all call it."""

@@ -19,7 +19,6 @@ from hpc_fl.core.slots import input_dtype, running_statistics
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.in_memory import why_batches_untraceable
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.changing_frozen import require_no_leak_in_trace
 from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import allocation_failure, materialized, single_layers_fit
@@ -106,9 +105,7 @@ class PlannedTraced:
     def require_fit(self, rank: int, world: Transport) -> None:
         self.plan.require_fit(self.task.built.module, rank, world)
 
-    def place(
-        self, world: Transport, party: Transport | None, before: ResumeInfo
-    ) -> tuple[FlatModel, TracedStages]:
+    def place(self, world: Transport, party: Transport | None) -> tuple[FlatModel, TracedStages]:
         config = self.task.config
         built = self.task.built
         module = built.module
@@ -176,10 +173,8 @@ class TracedStages(Split):
     def around(self, function: Callable[_Arguments, _Returned]) -> Callable[_Arguments, _Returned]:
         return function
 
-    def make_backward(
-        self, model: FlatModel, store: PartyStore, work: LocalWork, *, by_size: bool
-    ) -> Backward:
-        return pipeline_backward(model, self, work, batched=reads_batches(model, store), by_size=by_size)
+    def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:
+        return pipeline_backward(model, self, work, batched=reads_batches(model, store))
 
     def last_step(self) -> tuple[list[display.TimelineEntry], list[display.TimelineEntry]]:
         return display.planned(self.plan), display.measured(self)

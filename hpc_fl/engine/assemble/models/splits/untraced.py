@@ -13,7 +13,6 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import materialized
@@ -78,9 +77,7 @@ class PlannedUntraced:
     def require_fit(self, rank: int, world: Transport) -> None:
         self.plan.require_fit(self.task.built.module, world)
 
-    def place(
-        self, world: Transport, party: Transport | None, before: ResumeInfo
-    ) -> tuple[FlatModel, UntracedStages]:
+    def place(self, world: Transport, party: Transport | None) -> tuple[FlatModel, UntracedStages]:
         config = self.task.config
         built = self.task.built
         self.require_fit(0, world)
@@ -88,7 +85,7 @@ class PlannedUntraced:
         if is_distributed(config, self.task.workers):
             stages.place(initial_values(built.module, world))
             with stages.running():  # This trial needs weights that are not deferred.
-                built = with_changing_frozen(config, built, self.task.parties, world, before)
+                built = with_changing_frozen(config, built, self.task.parties, world)
             flat = _with_own_frozen(built).flatten(config, stages)
             flat.input_device = self.plan.device_of(0)
         else:
@@ -116,9 +113,7 @@ class UntracedStages(UntracedSplit):
     def notices(self, model: FlatModel) -> Iterator[str]:
         yield from self._warnings
 
-    def make_backward(
-        self, model: FlatModel, store: PartyStore, work: LocalWork, *, by_size: bool
-    ) -> Backward:
+    def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:
         return self.around(default_backward(model, store, work))
 
     def last_step(self) -> None:

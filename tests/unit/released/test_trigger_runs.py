@@ -1,0 +1,125 @@
+"""Stored runs that their releases computed differently open whole, and learn on with today's arithmetic."""
+
+import json
+import shutil
+from contextlib import chdir
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.trigger_runs import RUNS
+
+from hpc_fl.checkpoint import CheckpointStore
+from hpc_fl.cli.app import load
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session import Session
+
+pytestmark = pytest.mark.every_case
+
+NOTICE = "continues with today's arithmetic"
+NOT_RESTORED = {
+    "90a5711e/from_choco": (".energy",),
+    "90a5711e/from_lookahead": (".trend", ".residual"),
+    "d2424352/unrotated_gossip": ("params",),  # The parties' mean, which another placement rounds otherwise.
+}
+"""The endings of the stored tensors that are computed again, or that only the earlier gossip method had."""
+
+
+@pytest.fixture
+def copy_of(tmp_path, released_run):
+    """Copies a run into a working directory in which the paths of its configuration hold."""
+
+    def copy(key):
+        commit, _, name = key.partition("/")
+        shutil.copytree(released_run(f"{commit}/triggers"), tmp_path / "triggers")
+        return tmp_path / "triggers" / name
+
+    with chdir(tmp_path):
+        yield copy
+
+
+def resume(folder, rounds):
+    """Return each rank's state as it was restored, and the result of rank 0."""
+    config = load([f"rounds={rounds}"], folder)
+
+    def on_rank(transport):
+        session = Session(config, transport, run_dir=folder, resume=True)
+        snapshot = session.federation.snapshot()
+        restored = {name: tensor.clone() for name, tensor in named(snapshot).items()}
+        return restored, session.run()
+
+    (first, result), (second, _) = run_ranks(2, on_rank, 120)
+    return first | second, result
+
+
+def named(snapshot):
+    tensors = dict(snapshot.tensors)
+    for party, state in snapshot.parties.items():
+        tensors |= {f"{party}/{name}": tensor for name, tensor in state.items()}
+    return tensors
+
+
+def checkpoint(folder):
+    parties = RunDir(folder).kept_config().parties
+    return CheckpointStore(folder / "checkpoints").read(solo(), range(parties))
+
+
+def last_record(folder):
+    return json.loads((folder / "metrics.jsonl").read_text().splitlines()[-1])
+
+
+@pytest.mark.parametrize("key", RUNS)
+def test_a_run_opens_whole_learns_on_and_gets_one_notice(key, copy_of):
+    folder = copy_of(key)
+    stored = named(checkpoint(folder))
+    stored = {name: tensor for name, tensor in stored.items() if not name.endswith(NOT_RESTORED.get(key, ()))}
+    stored_loss = last_record(folder)["loss"]
+
+    restored, _ = resume(folder, 6)
+    assert stored.keys() <= restored.keys()
+    torch.testing.assert_close({name: restored[name] for name in stored}, stored, rtol=0, atol=0)
+
+    # The second resume reads a checkpoint of today's format.
+    _, result = resume(folder, 10)
+    assert result.outcome.rounds_done == 10
+    assert result.loss < 0.97 * stored_loss
+    is_before_format_12 = RunDir(folder).facts()["format"] < 12
+    assert (folder / "events.jsonl").read_text().count(NOTICE) == int(is_before_format_12)
+
+
+@pytest.mark.parametrize(
+    ("key", "name", "changes"),
+    [
+        ("47aaa50f/frozen_by_trial", "0.weight", False),
+        ("0d6498c9/uncalled_norm", "uncalled.running_var", False),
+        ("d2424352/frozen_norm", "0.1.running_var", True),
+    ],
+)
+def test_the_checkpoint_says_which_tensors_are_shared(key, name, changes, copy_of):
+    folder = copy_of(key)
+    stored = load_file(folder / "model.safetensors")[name]
+    _, result = resume(folder, 5)
+    assert (name in dict(checkpoint(folder).meta["model"]["trained"])) == changes
+    assert torch.equal(result.model.state_dict()[name], stored) != changes
+
+
+def test_each_party_keeps_a_frozen_parameter_that_changes_from_now_on(copy_of):
+    folder = copy_of("90a5711e/teacher")
+    resume(folder, 5)
+    teachers = [state["buffer.teacher.weight"] for state in checkpoint(folder).parties.values()]
+    assert len({teacher.numpy().tobytes() for teacher in teachers}) == 4
+
+
+def test_the_best_score_starts_again_under_another_monitor(copy_of):
+    folder = copy_of("d2424352/frozen_norm")
+    store = CheckpointStore(folder / "checkpoints")
+    snapshot = checkpoint(folder)
+    assert snapshot.meta["monitor"] == ["accuracy", 1]
+    snapshot.meta["best"] = 2.0  # No accuracy beats this.
+    store.write(snapshot, solo(), best=True)
+
+    resume(folder, 8)
+    meta = checkpoint(folder).meta
+    assert (meta["monitor"], meta["best"]) == (["own_accuracy", 1], last_record(folder)["own_accuracy"])
+    assert store.best() == 8
