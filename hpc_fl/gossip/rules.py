@@ -65,7 +65,7 @@ class GossipRun:
     Attributes:
         n: The number of parameters.
         local_momentum: The result of :func:`training.momentum_lasts` for the local optimiser.
-        is_earlier: Whether the run began before the rules had names, and keeps the rules of that time.
+        is_earlier: Whether the rules apply as before they had names, which the method ``lookahead`` asks for.
         is_per_step: Whether a per-step optimiser gossips after fewer than ``FEW_STEPS`` steps.
     """
 

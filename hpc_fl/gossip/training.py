@@ -31,7 +31,7 @@ _MOMENTUM_LASTS: Final = 30
 No other task has tested this limit.
 """
 FEW_STEPS: Final = 10
-"""That limit in runs that began before the rules had names, and under the method ``lookahead``."""
+"""That limit under the method ``lookahead``."""
 LEAST_MIXING: Final = 0.1
 """Models hardly mix if they move by less than this share of an uncompressed gossip step."""
 

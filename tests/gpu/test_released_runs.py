@@ -1,5 +1,6 @@
 """Run folders of released versions resume on GPUs and reach the values of their own release."""
 
+import json
 import shutil
 
 import pytest
@@ -31,3 +32,11 @@ def test_a_released_run_resumes_on_two_gpus(name, split, tmp_path, released_run)
     asked = load(["rounds=8", "device=cuda", f"parallel.{split}=2"], folder)
     for result in run_ranks(2, lambda world: Session(asked, world, run_dir=folder, resume=True).run(), 120):
         assert result.loss == pytest.approx(expected["loss"], abs=1e-4)
+
+
+def test_a_released_vmap_run_learns_on_in_groups_that_follow_the_gpu(tmp_path, released_run):
+    folder = shutil.copytree(released_run("90a5711e/triggers/periodic_gossip"), tmp_path / "run")
+    stored = json.loads((folder / "metrics.jsonl").read_text().splitlines()[-1])
+    asked = load(["rounds=8", "device=cuda"], folder)
+    for result in run_ranks(2, lambda world: Session(asked, world, run_dir=folder, resume=True).run(), 120):
+        assert result.loss < stored["loss"]

@@ -13,10 +13,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.rng import key
-from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.assemble import MemoryPlan
-from hpc_fl.engine.assemble.context import make_context
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.session import Session
 from hpc_fl.training.executors import auto, batched
 from hpc_fl.training.executors.dropout import Draw, GroupMasks
@@ -95,12 +92,6 @@ def test_a_round_with_dropout_takes_a_fifth_of_the_loops_operations(tmp_path, mo
                 session.federation.step()
     assert len(found["vmap"].operations) <= 0.2 * len(found["loop"].operations)
     assert len(found["vmap"].syncs) <= len(found["loop"].syncs)
-
-
-def test_a_run_of_an_earlier_release_keeps_its_groups(monkeypatch):
-    monkeypatch.setattr(batched, "MAX_BYTES", 1)
-    context = make_context(config_of("vmap"), solo(), Spans(), before=ResumeInfo(fixed_groups=True))
-    assert context.executor.side_by_side == 1
 
 
 @pytest.mark.standin

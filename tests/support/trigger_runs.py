@@ -46,7 +46,7 @@ class UncalledNorm(nn.Module):
         return self.layers(x)
 
 
-def local_sgd(model, batches, context):
+def local_sgd(model, batches, _context):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
     for x, y in batches:
         optimizer.zero_grad()

@@ -1,7 +1,6 @@
 """Elastic training continues from the last committed round, whenever and however many ranks die."""
 
 import errno
-import json
 import os
 from copy import deepcopy
 from functools import partial
@@ -333,14 +332,8 @@ def test_inner_state_is_dropped_under_a_lossy_codec_and_the_record_says_so(tmp_p
     assert "the replicas" not in (tmp_path / "events.jsonl").read_text()
 
 
-@pytest.mark.parametrize("why", ["asked for", "stored run"])
-def test_replicas_that_exceed_the_exchange_get_one_warning(tmp_path, why):
-    options = {"dataset": OBJECTS["dataset"], "resume": True}
-    if why == "stored run":
-        hpc_fl.train(config(**DILOCO, rounds=1), run_dir=tmp_path, **options)
-        facts = json.loads((tmp_path / "versions.json").read_text())
-        (tmp_path / "versions.json").write_text(json.dumps(facts | {"format": 4}))
-    elastic = {"residuals": "replicate"} if why == "asked for" else {}
-    run = train_with_deaths(2, config(**DILOCO, elastic=elastic), tmp_path, {}, **options)
+def test_replicas_that_exceed_the_exchange_get_one_warning(tmp_path):
+    settings = config(**DILOCO, elastic={"residuals": "replicate"})
+    run = train_with_deaths(2, settings, tmp_path, {}, dataset=OBJECTS["dataset"])
     assert sum(run.records[-1]["bytes_sent"]["replication"]) > run.records[-1]["bytes_dense"]
     assert (tmp_path / "events.jsonl").read_text().count("warning: the replicas") == 1

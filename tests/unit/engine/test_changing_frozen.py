@@ -165,12 +165,14 @@ def test_the_teachers_survive_the_loss_of_a_rank(tmp_path):
     torch.testing.assert_close(survivor.model.state_dict(), train(Taught, tmp_path / "whole"))
 
 
-def test_a_stored_run_continues_with_its_shared_teacher(tmp_path):
+def test_a_write_that_no_trial_finds_stops_a_resumed_run_unless_that_began_before_the_refusal(tmp_path):
     train(partial(Taught, delay=1000), tmp_path, rounds=1)
+    with pytest.raises(ModelError, match="would leak"):
+        train(partial(Taught, delay=20), tmp_path, rounds=5)
     file = tmp_path / "versions.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 7}))
     with pytest.warns(UserWarning, match="Each rank has its own value"):
-        train(Taught, tmp_path)
+        train(partial(Taught, delay=20), tmp_path, rounds=9)
 
 
 def test_writes_that_do_not_depend_on_training_are_allowed(tmp_path):

@@ -76,6 +76,12 @@ def test_a_run_that_began_by_training_its_frozen_norms_continues_so(tmp_path):
     )
 
 
+@pytest.mark.parametrize("training", [{}, {"buffers": {"*": "local"}}], ids=["constant", "with a rule"])
+def test_a_frozen_norm_stays_in_evaluation_mode_after_a_resume(training, tmp_path):
+    train(probe, tmp_path, training=training)
+    assert keeps_statistics(train(probe, tmp_path, rounds=3, training=training))
+
+
 def blocks(frozen=0, base=0.0, wide=False, table=1.0):
     model = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 3))
     model[frozen].requires_grad_(False).weight.data[2, 3] += base

@@ -1,6 +1,5 @@
 """A user's function in place of the built-in local training."""
 
-import json
 import random
 import runpy
 import threading
@@ -263,21 +262,6 @@ def test_the_manuals_gan_trains_on_labelled_data_and_averages_its_statistics(tmp
     assert found["critic.1.running_mean"].abs().min() > 0
     score = (found["generator.bias"] - X).square().mean()
     assert (records[-1]["loss"], records[-1].get("accuracy")) == (pytest.approx(float(score)), None)
-
-
-def test_a_run_of_format_5_keeps_statistics_that_forward_does_not_change_constant(tmp_path, monkeypatch):
-    def model():
-        found = Adjustable()
-        found.unused = nn.BatchNorm1d(3)
-        return found
-
-    with monkeypatch.context() as patch:
-        patch.setattr("hpc_fl.engine.assemble.placed_model.trained_by_function", lambda built, _: built)
-        expected, _ = train(tmp_path / "whole", plain, model=model)
-        train(tmp_path / "parts", plain, "rounds=1", model=model)
-    versions = tmp_path / "parts" / "versions.json"
-    versions.write_text(json.dumps(json.loads(versions.read_text()) | {"format": 5}))
-    torch.testing.assert_close(train(tmp_path / "parts", plain, model=model, resume=True)[0], expected)
 
 
 def test_noise_claims_no_epsilon_where_the_function_sees_several_parties(tmp_path):

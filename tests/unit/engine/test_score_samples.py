@@ -1,6 +1,5 @@
 """Evaluation costs a share of the training, small runs stay exact, and the initial model is scored."""
 
-import json
 from collections import Counter
 from functools import partial
 
@@ -121,15 +120,6 @@ def test_a_given_number_of_samples_holds_for_every_party(tmp_path):
 def test_a_small_run_stays_exact(tmp_path):
     run(solo(), tmp_path, training={"steps": 1, "batch_size": 2}, **GOSSIP)
     assert not any("sampled" in record for record in read_jsonl(tmp_path / "metrics.jsonl"))
-
-
-def test_a_run_of_an_earlier_release_keeps_scoring_all_samples(tmp_path):
-    train(solo(), tmp_path, rounds=1)
-    facts = json.loads((tmp_path / "versions.json").read_text())
-    (tmp_path / "versions.json").write_text(json.dumps(facts | {"format": 6}))
-    records, evaluated, _ = train(solo(), tmp_path, resume=True)
-    assert "sampled" not in records[-1]
-    assert len(evaluated) == len(TOKENS)
 
 
 def test_the_parties_test_sets_are_scored_whole_in_one_pass(tmp_path):

@@ -1,7 +1,5 @@
 """``exchange.levels`` in ``train``, and the warning of a codec that saves little between nodes."""
 
-import json
-
 import pytest
 import torch
 from laws.link_bytes import count_leaving
@@ -42,14 +40,10 @@ def test_two_levels_resume_exactly_and_on_other_nodes(exchange, tmp_path):
 
 
 @pytest.mark.parametrize("exchange", [TOPK, {"codec": "onebit"}], ids=["topk", "onebit"])
-def test_two_levels_start_ahead_unless_the_run_began_in_format_9(exchange, tmp_path):
+def test_two_levels_start_ahead(exchange, tmp_path):
     exchange = exchange | {"levels": 2}
     behind = train(tmp_path / "behind", "aabb", exchange | {"delay_compensation": False})
     assert not torch.equal(behind, train(tmp_path / "ahead", "aabb", exchange))
-    train(tmp_path / "stored", "aabb", exchange, 1)  # The first round has no residual yet.
-    facts = tmp_path / "stored" / "versions.json"
-    facts.write_text(json.dumps(json.loads(facts.read_text()) | {"format": 9}))
-    assert torch.equal(behind, train(tmp_path / "stored", "aabb", exchange, resume=True))
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,6 @@ def train_sites(settings, folder, dataset, ranks=1, **options):
 
 def begun_in_format_6(folder):
     facts = json.loads((folder / "versions.json").read_text())
-    facts.pop("frozen normalisation layers")
     (folder / "versions.json").write_text(json.dumps(facts | {"format": 6}))
 
 
@@ -150,10 +149,13 @@ def test_inputs_that_float32_blurs_get_a_warning(tmp_path):
     assert "erases" not in notices(train_seasonal(dataset, torch.float32, tmp_path / "centred")[1])
 
 
-def test_a_run_of_format_6_continues_with_rounded_inputs(tmp_path):
-    train_seasonal(FLOAT64_DATA["by party"](), torch.float32, tmp_path)
+@pytest.mark.parametrize("kind", FLOAT64_DATA)
+def test_a_run_of_format_6_resumes_although_its_inputs_are_no_longer_rounded(kind, tmp_path):
+    train_seasonal(FLOAT64_DATA[kind](), torch.float32, tmp_path)
     begun_in_format_6(tmp_path)
-    assert train_seasonal(FLOAT64_DATA["by party"](), torch.float64, tmp_path, resume=True)[0] == {1.7e9}
+    seen, _ = train_seasonal(FLOAT64_DATA[kind](), torch.float64, tmp_path, resume=True)
+    assert seen <= set(SECONDS.flatten().tolist())
+    assert seen != {1.7e9}
 
 
 TEXTS = ['Grüße "a"\nline', "second\u2028record"]

@@ -94,23 +94,6 @@ def test_the_server_extrapolates_only_the_encoded_tensors(strategy, keys, tmp_pa
     assert same == {"0.weight", "2.weight"}
 
 
-def test_a_run_of_format_11_resumes_with_extrapolated_exact_tensors(tmp_path):
-    exchange = {"codec": "onebit", "exact": ["2.*"]}
-    keys = {"strategy": "fedavgm", "training": ADAM}
-    with pytest.MonkeyPatch.context() as release:
-        release.setattr("hpc_fl.engine.rundir.FORMAT", 11)
-        release.setattr(
-            "hpc_fl.strategies.fedavgm.lookahead_by_range", lambda n, rounds, _: [(slice(n), rounds)]
-        )
-        trained(tmp_path / "resumed", exchange, rounds=2, **keys)
-        whole = trained(tmp_path / "whole", exchange, rounds=4, **keys)
-    resumed = trained(tmp_path / "resumed", exchange, rounds=4, resume=True, **keys)
-    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
-    assert not torch.allclose(
-        trained(tmp_path / "new", exchange, rounds=4, **keys)["2.bias"], whole["2.bias"]
-    )
-
-
 @pytest.mark.parametrize("collective", ["auto", "allgather"])
 def test_a_huge_exact_update_adds_no_noise_to_its_neighbours(collective, tmp_path):
     exchange = {"codec": "onebit", "collective": collective}
@@ -172,23 +155,6 @@ def test_a_run_that_cannot_support_the_key_refuses_it_and_has_no_default(exchang
 def test_a_pattern_that_matches_nothing_is_refused_with_the_names(tmp_path):
     with pytest.raises(ConfigError, match=r"'bias' matches no parameter.*0\.bias"):
         trained(tmp_path, {"codec": "onebit", "exact": ["bias"]}, hosts="a")
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize(
-    ("format_", "codec", "exact"),
-    [(10, "onebit", []), (11, "onebit", ["0.bias"]), (11, "signsgd", ["0.bias"])],
-)
-def test_a_resumed_run_keeps_the_default_of_its_release(format_, codec, exact, tmp_path):
-    keys = {"training": grouped({"0.bias": {"lr": 0.5}})}
-    with pytest.MonkeyPatch.context() as release:
-        release.setattr("hpc_fl.engine.rundir.FORMAT", format_)
-        release.setattr("hpc_fl.compression.specs.SignSgdSpec.keeps_units", True)
-        release.setattr(f"{plan_compression.__module__}.default_exact", lambda *_: frozenset(exact))
-        trained(tmp_path / "resumed", {"codec": codec}, rounds=2, **keys)
-    resumed = trained(tmp_path / "resumed", {"codec": codec}, rounds=4, resume=True, **keys)
-    whole = trained(tmp_path / "whole", {"codec": codec, "exact": exact}, rounds=4, **keys)
-    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
 
 
 @pytest.mark.slow

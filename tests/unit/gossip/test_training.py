@@ -14,7 +14,6 @@ from hpc_fl.compression import QSGD, Identity, OneBit, TopK
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.gossip.topology import Schedule, directed_ring, exponential, one_peer_exponential, ring
 from hpc_fl.gossip.training import RULES, GossipRun, choose, warnings_of
 from hpc_fl.optimizers import DecentralisedOptimizer
@@ -61,12 +60,6 @@ def test_the_recorded_method_repeats_a_run_bitwise(rule, tmp_path):
     fixed_step = {"step": 1.0} if record["gossip_step"] == 1 else {}
     for method in {record["gossip_method"], rule}:
         assert torch.equal(train(tmp_path / method, *RUNS[rule], method=method, **fixed_step)[0], weights)
-
-
-def test_a_run_of_an_earlier_format_keeps_its_rule_and_warns(tmp_path, monkeypatch):
-    monkeypatch.setattr("hpc_fl.engine.session.session.NEW_RUN", ResumeInfo(unnamed_gossip_rules=True))
-    assert train(tmp_path, *RUNS["leaky_signs"])[1]["gossip_rule"] == "lookahead_periodic"
-    assert "Start a new run with the default method" in (tmp_path / "events.jsonl").read_text()
 
 
 @pytest.mark.slow

@@ -228,7 +228,7 @@ def test_writes_that_ignore_the_samples_keep_the_epsilon(keys, tmp_path):
 def as_begun_without_guard(folder):
     facts = json.loads((folder / "versions.json").read_text())
     del facts["model_guard"]
-    facts["format"] = 14  # The last one whose runs resume without listing what they accept.
+    facts["format"] = 4  # The last one without the guard.
     (folder / "versions.json").write_text(json.dumps(facts))
 
 

@@ -43,8 +43,8 @@ def test_the_same_files_give_the_same_archive_at_another_time(runs, tmp_path, mo
 def test_every_release_has_an_archive_and_scores_for_each_of_its_runs():
     """The tests find the runs by their scores, so a run without scores would never be resumed."""
     runs = set()
-    for interface in RELEASED.glob("*/interface.pyi"):
-        release = interface.parent
+    for keys in RELEASED.glob("*/keys.txt"):
+        release = keys.parent
         with tarfile.open(release / "runs.tar.gz") as archive:
             for path in archive.getnames():
                 name, _, file = path.partition("/")

@@ -7,6 +7,7 @@ from contextlib import chdir
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.dying_ranks import Death, train_with_deaths
 from support.trigger_runs import RUNS
 
 from hpc_fl.checkpoint import CheckpointStore
@@ -123,3 +124,13 @@ def test_the_best_score_starts_again_under_another_monitor(copy_of):
     meta = checkpoint(folder).meta
     assert (meta["monitor"], meta["best"]) == (["own_accuracy", 1], last_record(folder)["own_accuracy"])
     assert store.best() == 8
+
+
+def test_an_elastic_run_survives_a_loss_without_replicas_of_its_optimiser_state(copy_of):
+    folder = copy_of("ae29da1e/inner_state")
+    stored_loss = last_record(folder)["loss"]
+    config = load(["rounds=10", "elastic.enabled=true"], folder)
+    run = train_with_deaths(2, config, folder, {1: Death(7)}, resume=True)
+    assert run.recoveries[-1] == {"source": "memory", "lost_rounds": 0, "dropped_residuals": ["worker1"]}
+    assert last_record(folder)["loss"] < stored_loss
+    assert (folder / "events.jsonl").read_text().count(NOTICE) == 1

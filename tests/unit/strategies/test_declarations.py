@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from laws import interfaces
-from laws.training_laws import config, params_of, run
+from laws.training_laws import config
 
 import hpc_fl
 from hpc_fl import optimizers
@@ -110,20 +110,6 @@ def test_a_codec_that_declares_nothing_is_watched_under_server_momentum(
 ):
     weights(interface, Silent(), monkeypatch, replace(SHORT, rounds=60, lr=1.0))
     assert "coarse = True" in caplog.text + "".join(capsys.readouterr())
-
-
-def test_a_run_that_began_before_codecs_declared_resumes_without_compensation(tmp_path):
-    def train(name, kind, rounds, *, resume=False):
-        settings = {"strategy": "fedavgm", "exchange": {"codec": f"{__name__}:{kind}"}, "rounds": rounds}
-        return run_ranks(2, lambda one: params_of(run(one, tmp_path / name, resume=resume, **settings)))[0]
-
-    with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(Coarse, "coarse", None)
-        earlier_release.setattr("hpc_fl.engine.session.files.ASKS_OWN_CODEC", "unknown")
-        train("earlier", "Coarse", 2)
-    train("new", "Coarse", 2)
-    assert torch.equal(train("earlier", "Coarse", 4, resume=True), train("silent", "Silent", 4))
-    assert torch.equal(train("new", "Coarse", 4, resume=True), train("whole", "Coarse", 4))
 
 
 def test_the_state_of_a_script_gains_no_entry_by_that_watch():

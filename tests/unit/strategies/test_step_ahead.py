@@ -17,7 +17,7 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
-from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift, write_shift
+from hpc_fl.strategies.step_ahead import write_shift
 
 X, Y = torch.randn(40, 12, generator=torch.Generator().manual_seed(0)).split([11, 1], 1)
 OWNERS = np.repeat([0, 1], [30, 10])
@@ -217,24 +217,6 @@ def test_only_diloco_that_starts_ahead_keeps_to_its_stable_extrapolation(
     stable = make_strategy(asked).longest_lookahead()
     assert stable < 2
     assert lookaheads.seen == {stable if is_bounded else 2}
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize(("format_", "shift"), [(10, USUAL_SHIFT), (11, Shift(share=0.3, most=2.0))])
-def test_a_stored_run_resumes_with_its_shift_and_its_unbounded_extrapolation(format_, shift, tmp_path):
-    def train(name, rounds, **more):
-        keys = {"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}, "rounds": rounds}
-        return run_ranks(2, lambda one: params_of(run(one, tmp_path / name, **keys, **more)))[0]
-
-    with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(f"{plan_compression.__module__}.LONG_SHIFT", shift)
-        earlier_release.setattr("hpc_fl.strategies.FedAvgM.longest_lookahead", lambda _: 2.0)
-        earlier_release.setattr("hpc_fl.engine.rundir.FORMAT", format_)
-        train("earlier", 2)
-        whole = train("whole", 4)
-    train("earlier", 3, resume=True)
-    assert torch.equal(train("earlier", 4, resume=True), whole)
-    assert not torch.allclose(train("new", 4), whole)
 
 
 @pytest.mark.every_case

@@ -1,7 +1,5 @@
 """Parties keep the state of an optimiser that has less of it than parameters."""
 
-import json
-
 import pytest
 import torch
 from laws.training_laws import params_of, run
@@ -25,13 +23,3 @@ def test_adafactors_state_is_kept_and_resumed_under_another_split(before, after,
     resumed = trained(tmp_path / "run", 2, ranks=after)
     torch.testing.assert_close(resumed, trained(tmp_path / "whole", 2))
     assert not torch.allclose(resumed, trained(tmp_path / "reset", 2, keep=False), atol=1e-4)
-
-
-def test_a_run_of_format_7_continues_to_reset_adafactor(tmp_path):
-    folder = tmp_path / "run"
-    trained(folder, 1, keep=False)
-    config = folder / "config.yaml"
-    versions = folder / "versions.json"
-    config.write_text(config.read_text().replace("keep_optimizer: false", "keep_optimizer: true"))
-    versions.write_text(json.dumps(json.loads(versions.read_text()) | {"format": 7}))
-    assert torch.equal(trained(folder, 3), trained(tmp_path / "whole", 3, keep=False))

@@ -16,7 +16,6 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble import plan_stages
-from hpc_fl.engine.assemble.data.resume_info import flags_of_format
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
@@ -162,17 +161,6 @@ def _trained(folder, parallel, loss=None, model=None, world=None):
 def test_stages_train_a_mean_like_the_unsplit_model(loss, model, tmp_path):
     whole, divided = (_trained(tmp_path / str(stages), {"stages": stages}, loss, model) for stages in (1, 2))
     torch.testing.assert_close(params_of(divided), params_of(whole))
-
-
-def test_a_run_of_an_earlier_release_keeps_weighting_micro_batches_by_size(tmp_path, monkeypatch):
-    training = SMALL["training"] | {"loss": f"{__name__}:weighted_mean"}
-    settings = SMALL | {"training": training, "parallel": {"stages": 2}}
-    run(solo(), tmp_path / "run", **settings, rounds=1)
-    monkeypatch.setattr("hpc_fl.engine.assemble.data.resume.flags_of_format", lambda _: flags_of_format(7))
-    monkeypatch.setattr(
-        "hpc_fl.parallel.Split.backward_divided", lambda *_: pytest.fail("the weights changed")
-    )
-    run(solo(), tmp_path / "run", resume=True, **settings, rounds=2)
 
 
 @pytest.mark.parametrize(("ranks", "parallel"), [(1, {"stages": 2}), (2, {"party_ranks": 2})])

@@ -1,7 +1,5 @@
 """The parties' own models get the user's metrics, and judge a personalised run."""
 
-import json
-
 import pytest
 import torch
 from laws.training_laws import QUIET
@@ -90,13 +88,6 @@ def test_a_personalised_run_stops_at_a_target_that_only_its_own_models_reach(cha
     outcome = train(tmp_path, 2, rounds=12, **HEADS, **changes).outcome
     assert outcome.scores.accuracy < 0.6
     assert (outcome.reached or "").partition(" ")[0] == reached
-
-
-def test_a_run_of_format_6_keeps_monitoring_the_mean_model(tmp_path):
-    train(tmp_path, **HEADS)
-    facts = json.loads((tmp_path / "versions.json").read_text())
-    (tmp_path / "versions.json").write_text(json.dumps(facts | {"format": 6}))
-    assert not monitored(train(tmp_path, rounds=5, **HEADS))
 
 
 def test_under_noise_the_own_models_choose_no_round(tmp_path):
