@@ -345,6 +345,8 @@ class From14(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree, accept=[])
+        if isinstance(data := tree.get("data"), dict) and data.get("name") in ("files", "text"):
+            _add_missing(data, encoding=None)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (

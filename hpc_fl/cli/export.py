@@ -118,13 +118,17 @@ def apply_model(
     output: Annotated[Path, typer.Option("-o", "--output", help="The CSV file for the predictions.")],
     round_: Annotated[str | None, typer.Option("--round", help=ROUND)] = None,
     id_: Annotated[str | None, typer.Option("--id", help="The column that identifies each row.")] = None,
+    encoding: Annotated[
+        str | None,
+        typer.Option(help="The table's encoding, if it is not UTF-8. By default the run's data.encoding."),
+    ] = None,
 ) -> None:
     """Score a new table's rows with a model trained on tables."""
     from hpc_fl.engine.rundir import RunDir
     from hpc_fl.sites.export.apply import score, write_scores
 
     require_output("--output", output, [table])
-    scores = score(RunDir(run_dir), table, round_, id_)
+    scores = score(RunDir(run_dir), table, round_, id_, encoding)
     write_scores(scores, output, id_)
     for remark in scores.remarks:
         typer.echo(f"{table.name}: {remark}")

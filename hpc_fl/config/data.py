@@ -7,11 +7,12 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.config.yaml_loader import Text
 from hpc_fl.core.limits import Count, Extent, Fraction, Margin, NotNegative, Population, Positive
+from hpc_fl.core.text_input import check_encoding
 
 
 class Augment(Section):
@@ -117,6 +118,7 @@ _Category = Annotated[str, BeforeValidator(_category)]
 _Values = Annotated[tuple[_Category, ...], BeforeValidator(_listed)]
 _Name = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
 _Names = Annotated[tuple[_Name, ...], BeforeValidator(_listed)]
+_Encoding = Annotated[_Name, AfterValidator(check_encoding)]
 
 
 class Files(DataSection):
@@ -137,6 +139,7 @@ class Files(DataSection):
         categorical: Columns whose numbers are category codes.
         positive: The values of the target that are the positive outcome. All others are the negative one.
         columns: The column names of files without a header line.
+        encoding: The encoding of the text files that are not UTF-8.
     """
 
     made_by = "tables:files"
@@ -161,6 +164,7 @@ class Files(DataSection):
     categorical: _Names = ()
     positive: _Values = ()
     columns: _Names = ()
+    encoding: _Encoding | None = None
 
     @model_validator(mode="after")
     def _check_files(self) -> Files:
@@ -182,6 +186,7 @@ class TextData(DataSection):
     Attributes:
         field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
             only key with text. False learns such files as they are, with their keys and escapes.
+        encoding: The encoding of the files that are not UTF-8.
     """
 
     name: Literal["text"] = "text"
@@ -192,6 +197,7 @@ class TextData(DataSection):
     length: Extent = 128
     stride: Count | None = None
     field: Literal[False] | Text | None = None
+    encoding: _Encoding | None = None
     site: Text | None = None
 
     @model_validator(mode="after")

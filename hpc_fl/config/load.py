@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import Mapping, Sequence
@@ -22,6 +21,7 @@ from hpc_fl.config.surprises import surprising_rates
 from hpc_fl.config.torch_names import then_allowed
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.config.yaml_loader import read_value
+from hpc_fl.core.text_input import decode
 from hpc_fl.errors import ConfigError, few
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -160,7 +160,7 @@ def read_yaml(path: Path, *, unique_keys: bool = False) -> dict[str, Any]:
 
 
 def yaml_text(path: Path) -> str:
-    """Return the text of a YAML file in UTF-8, UTF-16, UTF-32 or, with a warning, Windows-1252.
+    """Return the text of a YAML file in UTF-8.
 
     Raises:
         ConfigError: If the file cannot be read, is too large, or has another encoding.
@@ -174,17 +174,10 @@ def yaml_text(path: Path) -> str:
         ) from error
     if len(content) > MAX_SIZE:
         raise ConfigError(f"{path}: is larger than the limit of {MAX_SIZE >> 20} MiB for a YAML file")
-    encoding = json.detect_encoding(content)  # YAML has JSON's rules: a byte order mark, or zero bytes.
     try:
-        return content.decode(encoding)
-    except UnicodeDecodeError as error:
-        text = content.decode("cp1252", "replace")
-        if encoding != "utf-8" or "\N{REPLACEMENT CHARACTER}" in text:
-            raise ConfigError(
-                f"{path}: byte {error.start} is not valid {encoding}; save the file as UTF-8"
-            ) from error
-    logger.warning("%s: is not UTF-8, and is read as Windows-1252; save it as UTF-8 to be sure", path)
-    return text
+        return decode(content)
+    except UnicodeError as error:
+        raise ConfigError(f"{path}: {error}") from None
 
 
 def parse_yaml(text: str, source: object, *, unique_keys: bool = False) -> dict[str, Any]:

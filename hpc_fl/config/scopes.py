@@ -91,7 +91,7 @@ _LOCAL: Final = (
 )
 _OWN: Final = (
     frozenset({"runs"})
-    | keys("data", "train site")
+    | keys("data", "train site encoding")
     | keys("comm", "key interface")
     | keys("telemetry", "audit tensorboard mlflow wandb")
 )

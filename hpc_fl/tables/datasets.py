@@ -59,6 +59,7 @@ def files(
     categorical: Sequence[str] = (),
     positive: Values = (),
     columns: Sequence[str] = (),
+    encoding: str | None = None,
     began: FirstReading | None = None,
 ) -> LocalData:
     """Make a party of each file that matches ``train``, named after the file.
@@ -92,6 +93,7 @@ def files(
         categorical: Columns whose numbers are category codes.
         positive: The target's values that are the positive outcome.
         columns: The column names of files without a header.
+        encoding: The encoding of the text files that are not UTF-8, such as "cp1252" or "utf-16".
         began: For a resumed run, how it read the files at first.
 
     Returns:
@@ -109,7 +111,9 @@ def files(
     rules = ColumnRules.of(
         exclude=exclude, missing=missing, categorical=categorical, positive=positive, columns=columns
     )
-    rules = replace(rules, blank_merged_cells=began is not None and began.blank_merged_cells)
+    rules = replace(
+        rules, encoding=encoding, blank_merged_cells=began is not None and began.blank_merged_cells
+    )
     features = _without_subject(features, targets, subject)
 
     recipe = None

@@ -202,7 +202,7 @@ class FileReader:
             return screening.screen(columns, targets or (), ids)
 
         # The file is read again as text, without the rules that exclude columns or blank their cells.
-        plain = ColumnRules(columns=self.rules.columns, blank_merged_cells=self.rules.blank_merged_cells)
+        plain = replace(self.rules, exclude=(), missing=(), categorical=(), positive=())
         legacy = self.files.legacy
 
         def read(features: Sequence[str]) -> RawTable:

@@ -10,6 +10,7 @@ from pathlib import Path
 from socket import gethostname
 from typing import Final, Literal
 
+from hpc_fl.core.text_input import decode
 from hpc_fl.errors import ConfigError
 
 _ENTRY: Final = re.compile(r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)0*([1-9]\d*))?(?:\s+max.slots\s*=\s*\d+)?")
@@ -55,9 +56,11 @@ def parse_hosts(text: str) -> list[Host]:
 def read_hostfile(path: Path) -> list[Host]:
     """Read a hostfile with lines such as ``h1 slots=2``. Raises ConfigError if it cannot be used."""
     try:
-        lines = [line.partition("#")[0] for line in path.read_text(errors="replace").splitlines()]
+        lines = [line.partition("#")[0] for line in decode(path.read_bytes()).splitlines()]
     except OSError as error:
         raise ConfigError(f"--hostfile: cannot read {path} ({error.strerror}); check the path") from error
+    except UnicodeError as error:
+        raise ConfigError(f"--hostfile: {path}: {error}") from None
     return _parse_entries([line for line in lines if line.strip()] or [""], "--hostfile", "'h1 slots=2'")
 
 

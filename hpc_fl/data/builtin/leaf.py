@@ -20,6 +20,7 @@ from typing import Any, Final
 import numpy as np
 
 from hpc_fl.core.filesystem import expand_home
+from hpc_fl.core.text_input import decode
 from hpc_fl.data.builtin.cache import cached_rows, file_versions
 from hpc_fl.data.builtin.text import IGNORED
 from hpc_fl.data.builtin.windows import is_shuffled, passages_in_order, passages_of_shuffled
@@ -234,7 +235,7 @@ def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
     x = []
     y = []
     try:
-        content = json.loads(path.read_text("utf-8-sig"))
+        content = json.loads(decode(path.read_bytes()))
         users = [*map(str, content["users"])]
         samples = content["user_data"]
         if sorted(users) != sorted(samples):
@@ -251,6 +252,8 @@ def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
                 yield user, *text(user, x, y)
             else:
                 yield user, *_vectors(x, y)
+    except UnicodeError as error:
+        raise DataError(f"{path}: {error}") from None
     except MemoryError as error:
         raise DataError(
             f"there is too little memory to read {path}, which takes several times its size. Give the job "

@@ -17,11 +17,11 @@ import numpy.typing as npt
 
 from hpc_fl.data.builtin.cache import Origin, cached_bytes
 from hpc_fl.data.builtin.json_text import text_of
-from hpc_fl.data.encodings import encoding_of
 from hpc_fl.data.paths import matching_files
 from hpc_fl.data.provenance import PUBLIC, Provenance
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices, repeatable
 from hpc_fl.data.splits.split import SplitRule, held_out_count
+from hpc_fl.data.text_files import read_text
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.1
@@ -103,6 +103,7 @@ def text(
     length: int = 128,
     stride: int | None = None,
     field: str | Literal[False] | None = None,
+    encoding: str | None = None,
     site: str | None = None,
     grows: bool = False,
     split: SplitRule = "stratified",
@@ -121,6 +122,7 @@ def text(
             ``length``.
         field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
             only key with text, or all parts of fine-tuning records. False takes such files as they are.
+        encoding: The encoding of the files that are not UTF-8, such as "cp1252" or "utf-16".
         site: The data set's name.
         grows: Documents may be added later, and none may then move between training and test data.
         split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
@@ -133,8 +135,10 @@ def text(
         DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
     unused_fields: set[str] = set()
-    read_file = partial(_read, field=field, numeric_answers=numeric_answers, unused=unused_fields)
-    train_documents, test_documents, notes = _documents(train, test, read_file)
+    read_file = partial(
+        _read, encoding=encoding, field=field, numeric_answers=numeric_answers, unused=unused_fields
+    )
+    train_documents, test_documents = _documents(train, test, read_file)
     names = [*train_documents, *test_documents]
     encoder = _tokenizer(tokenizer)
     origin = (Path(train).absolute(), test, tokenizer, field, numeric_answers) if train else ()
@@ -166,6 +170,7 @@ def text(
             "not at all; give more files, or others in data.test"
         )
 
+    notes = []
     if unused_fields:
         notes.append(f"these fields of the records are not used: {few(sorted(unused_fields), 20)}")
     if empty := [Path(name).name for name, size in zip(names, corpus.sizes, strict=True) if size < 2]:
@@ -202,36 +207,29 @@ def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
 
 
 def _documents(
-    train: str | None, test: str | None, read_file: Callable[[str, str], str]
-) -> tuple[Documents, Documents, list[str]]:
-    """Return the training documents, the test documents, and notes on their encodings."""
+    train: str | None, test: str | None, read_file: Callable[[str], str]
+) -> tuple[Documents, Documents]:
+    """Return the training documents and the test documents."""
     if train is None:
         from pydoc_data.topics import topics
 
-        return {name: partial(str, topic) for name, topic in topics.items()}, {}, []
+        return {name: partial(str, topic) for name, topic in topics.items()}, {}
 
     train_paths, test_paths = matching_files(train, test)
-    train_encodings = {str(path): encoding_of(path) for path in train_paths}
-    test_encodings = {str(path): encoding_of(path) for path in test_paths}
-
-    names_by_remark: dict[str, list[str]] = {}
-    for name, encoding in {**train_encodings, **test_encodings}.items():
-        names_by_remark.setdefault(encoding.remark, []).append(Path(name).name)
-    notes = [f"{few(names, 4)}: {remark}" for remark, names in names_by_remark.items() if remark]
-
-    train_documents = {
-        name: partial(read_file, name, encoding.name) for name, encoding in train_encodings.items()
-    }
-    test_documents = {
-        name: partial(read_file, name, encoding.name) for name, encoding in test_encodings.items()
-    }
-    return train_documents, test_documents, notes
+    train_documents = {name: partial(read_file, name) for name in map(str, train_paths)}
+    test_documents = {name: partial(read_file, name) for name in map(str, test_paths)}
+    return train_documents, test_documents
 
 
 def _read(
-    file: str, encoding: str, *, field: str | Literal[False] | None, numeric_answers: bool, unused: set[str]
+    file: str,
+    *,
+    encoding: str | None,
+    field: str | Literal[False] | None,
+    numeric_answers: bool,
+    unused: set[str],
 ) -> str:
-    content = Path(file).read_text(encoding)
+    content = read_text(Path(file), encoding)
     if field is False:
         return content
     return text_of(content, file, field, numeric_answers=numeric_answers, unused=unused)

@@ -13,6 +13,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.text_input import decode
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, make_executor
 from hpc_fl.engine.rounds.asynchronous.background import BackgroundTrainer
@@ -195,7 +196,7 @@ def read_trace(path: Path) -> list[list[float]]:
         ConfigError: If the file cannot be read, or a line does not consist of positive numbers.
     """
     try:
-        lines = path.read_text().replace(",", " ").splitlines()
+        lines = decode(path.read_bytes()).replace(",", " ").splitlines()
         durations = [[float(word) for word in line.split()] for line in lines]
     except (OSError, ValueError) as error:
         raise ConfigError(f"simulate.trace: {path} cannot be used: {error}") from error

@@ -1,6 +1,5 @@
 """Reads a topology from a file: a matrix, an edge list, or a format of networkx."""
 
-import codecs
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -12,6 +11,7 @@ import numpy as np
 
 from hpc_fl.core.json_input import parse_json
 from hpc_fl.core.memory_limit import require_memory
+from hpc_fl.core.text_input import decode
 from hpc_fl.errors import TopologyError, listed
 from hpc_fl.gossip.topology.edge_list import (
     Line,
@@ -80,10 +80,8 @@ def _read_text(path: Path, size: int | None) -> str:
             _require_within_limit(path, nbytes, size)
         advice = "list only the edges, or use a built-in topology"
         require_memory(f"{path.name}: parsing it", _PEAK_PER_BYTE * nbytes, advice, TopologyError)
-        content = path.read_bytes()
-        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        text = content.decode("utf-16" if is_wide else "utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
+        text = decode(path.read_bytes())
+    except (OSError, UnicodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
     _require_within_limit(path, len(text), _matrix_rows(text, path.suffix.lower()))
     return text
@@ -317,5 +315,5 @@ _READERS: Final[dict[str, Callable[[_GraphFile], Topology]]] = {
     ".gml": _GraphFile.gml,
     ".gexf": lambda file: file.by_networkx(lambda networkx: networkx.read_gexf(file.path)),
     ".graphml": lambda file: file.by_networkx(lambda networkx: networkx.read_graphml(file.path)),
-    ".net": lambda file: file.by_networkx(lambda networkx: networkx.read_pajek(file.path)),
+    ".net": lambda file: file.by_networkx(lambda networkx: networkx.parse_pajek(file.text)),
 }

@@ -62,7 +62,9 @@ class Predictions:
     ids: tuple[str, ...] = ()
 
 
-def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None = None) -> Predictions:
+def score(
+    run: RunDir, table: Path, round_: str | None = None, id_: str | None = None, encoding: str | None = None
+) -> Predictions:
     """Predict the target for every row of a table with a stored run's model.
 
     Args:
@@ -70,6 +72,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
         table: The file to score.
         round_: The checkpoint to use; see :func:`find_checkpoint`.
         id_: The column that identifies each row, if any.
+        encoding: The table's encoding, if it is not UTF-8. By default the run's ``data.encoding``.
 
     Raises:
         ConfigError: If the folder holds no run, or a vertical one, or one that was not trained on tables.
@@ -91,10 +94,14 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
     preprocessor = Preprocessor.loads(run.recipe.read_text())
     config = run.kept_config()
     legacy = run.facts().get("format", 3) < _READS_AS_TODAY  # A run without this key is that old.
-    options = replace(preprocessor.rules.options(id_, legacy=legacy), exclude=())
-    raw, ids = _read(
-        table, preprocessor, config.data.options().get("decimal"), replace(options, header="optional")
+    data_keys = config.data.options()
+    options = replace(
+        preprocessor.rules.options(id_, legacy=legacy),
+        exclude=(),
+        header="optional",
+        encoding=encoding or data_keys.get("encoding"),
     )
+    raw, ids = _read(table, preprocessor, data_keys.get("decimal"), options)
     module = _load_model(run, config, preprocessor, round_)
 
     rows = np.arange(len(raw.target.values))

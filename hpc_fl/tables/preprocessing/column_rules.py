@@ -41,6 +41,7 @@ class ColumnRules:
         positive: The target's values that are the positive outcome.
         columns: The column names of a file without a header.
         blank_merged_cells: See :class:`ReadOptions`. It belongs to a resumed run, and is no declaration.
+        encoding: See :class:`ReadOptions`. It describes the files, and is not stored with a preprocessing.
     """
 
     exclude: tuple[str, ...] = ()
@@ -49,6 +50,7 @@ class ColumnRules:
     positive: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
     blank_merged_cells: bool = field(default=False, compare=False)
+    encoding: str | None = field(default=None, compare=False)
 
     @classmethod
     def of(
@@ -122,6 +124,7 @@ class ColumnRules:
             legacy,
             header="strict" if self.columns else "optional",
             blank_merged_cells=self.blank_merged_cells,
+            encoding=self.encoding,
         )
 
     def open(

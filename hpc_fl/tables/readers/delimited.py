@@ -70,13 +70,13 @@ def open_delimited(
         The columns, and remarks on what was assumed to read them.
     """
     try:
-        text = read_table_text(path, target, fill_merged=not options.blank_merged_cells)
+        text = read_table_text(path, target, options)
         form = detect_layout(text, target, options)
         selection = select(path, form.names, target, features, options)
         text_columns = {place for place in selection.chosen if column_key(form.names[place]) in as_text}
         return _read(text, form, selection, decimal, text_columns, blank_rows, legacy=options.legacy)
     except UnicodeError as error:
-        raise DataError(f"{path} is not text in a known encoding: save it as CSV in UTF-8") from error
+        raise DataError(f"{path} has changed while it was read, and is not UTF-8 text; try again") from error
     except OSError as error:
         raise DataError(f"{path} cannot be read: {error.strerror or error}") from error
 

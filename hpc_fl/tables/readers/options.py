@@ -23,6 +23,7 @@ class ReadOptions:
             that ``missing`` names. This suits a new table to which a trained model is applied.
         blank_merged_cells: Read a workbook's merged cells as empty, apart from the first, as the releases up
             to run format 5 did.
+        encoding: The encoding of a text file that is not UTF-8, such as "cp1252".
 
     Example:
         >>> options = ReadOptions(columns=("age", "chol", "num"), missing={"chol": [0]})
@@ -35,6 +36,7 @@ class ReadOptions:
     legacy: bool = False
     header: Literal["strict", "optional"] = "strict"
     blank_merged_cells: bool = False
+    encoding: str | None = None
 
 
 DEFAULTS: Final = ReadOptions()

@@ -3,15 +3,17 @@
 import csv
 import io
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TextIO
 
 from hpc_fl.core.memory_limit import require_memory
-from hpc_fl.data.encodings import PACKED, encoding_of
+from hpc_fl.data.text_files import read_text
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers.limits import MAX_LINE_BYTES
+from hpc_fl.tables.readers.options import ReadOptions
 from hpc_fl.tables.readers.workbook import is_workbook, read_sheet
 
 _BLOCK: Final = 1 << 20
@@ -27,13 +29,13 @@ class Extent(NamedTuple):
 
 @dataclass(frozen=True)
 class TextFile:
-    """A text file with a known encoding.
+    """The text of a table.
 
     Attributes:
         path: The file.
         open: Opens the text at its beginning, with line endings converted to line feeds.
         quotes: Whether the text may contain double quotes.
-        remark: What was assumed to read it. Empty for Unicode encodings.
+        remark: What was assumed to read a workbook.
         extent: The size of a table's text.
         rounded: The columns of a workbook in which numbers have more digits than Excel keeps.
     """
@@ -72,16 +74,45 @@ def single_spaced(line: str) -> str:
     return " ".join(line.split()) + "\n"
 
 
-def read_table_text(path: Path, target: str, *, fill_merged: bool = True) -> TextFile:
-    """Open a table as :func:`read_text` does. Raise DataError if the file or a line is too large."""
+def read_table_text(path: Path, target: str, options: ReadOptions) -> TextFile:
+    """Open a text file, or as CSV text the sheet of a workbook that has the column ``target``.
+
+    Raises:
+        DataError: If the file is compressed or is not text, or if it or one of its lines is too large.
+    """
     require_memory(str(path), path.stat().st_size, "export fewer rows or columns")
     with path.open("rb") as file:
         start = file.read(8)
-        is_text = not is_workbook(start) and not start.startswith(tuple(PACKED))
-        file.seek(0)
-        extent = _measure(path, file) if is_text else None
-    text = read_text(path, target, fill_merged=fill_merged)
-    return text if extent is None else replace(text, extent=extent)
+    if is_workbook(start):
+        sheet, remark = read_sheet(path, target, fill_merged=not options.blank_merged_cells)
+        return _in_memory(path, sheet.text, remark, frozenset(sheet.rounded))
+    return _on_disk(path) or _in_memory(path, read_text(path, options.encoding))
+
+
+def _on_disk(path: Path) -> TextFile | None:
+    """Return a UTF-8 file without holding it in memory, or None if it is not UTF-8 or has zero bytes."""
+
+    def open_file() -> TextIO:
+        return path.open(encoding="utf-8-sig")
+
+    quotes = False
+    with suppress(UnicodeError), open_file() as text, path.open("rb") as file:
+        while block := text.read(_BLOCK):
+            if "\0" in block:
+                return None
+            quotes = quotes or '"' in block
+        return TextFile(path, open_file, quotes, extent=_measure(path, file))
+    return None
+
+
+def _in_memory(path: Path, text: str, remark: str = "", rounded: frozenset[int] = frozenset()) -> TextFile:
+    content = text.encode(errors="replace")
+
+    def open_content() -> TextIO:
+        return io.TextIOWrapper(io.BytesIO(content), "utf-8")
+
+    extent = _measure(path, io.BytesIO(content))
+    return TextFile(path, open_content, b'"' in content, remark, extent, rounded)
 
 
 def _measure(path: Path, file: BinaryIO) -> Extent:
@@ -108,28 +139,3 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
     if line_start < nbytes:  # The last line has no line ending.
         lines += 1
     return Extent(nbytes, lines, longest)
-
-
-def read_text(path: Path, target: str, *, fill_merged: bool = True) -> TextFile:
-    """Open a text file with its detected encoding, or a workbook's sheet as CSV text.
-
-    ``target`` is a column name that selects the sheet, and ``fill_merged`` is as in :func:`read_sheet`. Raise
-    DataError if the file is compressed or is not text.
-    """
-    with path.open("rb") as file:
-        start = file.read(8)
-    if is_workbook(start):
-        return _workbook_text(path, target, fill_merged)
-    encoding = encoding_of(path)
-    return TextFile(path, lambda: path.open(encoding=encoding.name), encoding.quotes, encoding.remark)
-
-
-def _workbook_text(path: Path, target: str, fill_merged: bool) -> TextFile:
-    sheet, remark = read_sheet(path, target, fill_merged=fill_merged)
-    content = sheet.text.encode(errors="replace")
-
-    def open_sheet() -> TextIO:
-        return io.TextIOWrapper(io.BytesIO(content), "utf-8")
-
-    extent = _measure(path, io.BytesIO(content))
-    return TextFile(path, open_sheet, b'"' in content, remark, extent, frozenset(sheet.rounded))

@@ -1,4 +1,4 @@
-"""The one YAML reader: encodings, anchors, repeated keys, and limits under a memory cap."""
+"""The one YAML reader: anchors, repeated keys, and limits under a memory cap."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,7 @@ from support.memory_cap import outcomes_under_memory_cap
 
 import hpc_fl
 from hpc_fl.cluster.slurm.sweep import read_sweep
-from hpc_fl.config.load import load_config, make_config, parse_yaml, read_yaml
+from hpc_fl.config.load import load_config, make_config, parse_yaml
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, MAX_VALUES
 from hpc_fl.errors import ConfigError
 
@@ -72,22 +72,6 @@ def test_input_at_real_sizes_is_read():
     tree = parse_yaml(f"features: [{', '.join(genes)}]\nlr: 1e-4", "run.yaml")
     assert tree == {"features": genes, "lr": 1e-4}
     assert parse_yaml("a: " + "[" * (MAX_DEPTH - 1) + "]" * (MAX_DEPTH - 1), "run.yaml")
-
-
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be", "cp1252"]
-)
-def test_a_file_is_read_in_the_encodings_that_editors_write(encoding, tmp_path, caplog):
-    (path := tmp_path / "run.yaml").write_bytes("# €\r\nname: Charité\r\nrounds: 3\r\n".encode(encoding))
-    assert read_yaml(path) == {"name": "Charité", "rounds": 3}
-    assert ("read as Windows-1252" in caplog.text) == (encoding == "cp1252")
-
-
-@pytest.mark.parametrize("content", [b"name: \x81\x8d", "name: x".encode("utf-16")[:-1]])
-def test_an_unknown_encoding_gets_one_error(content, tmp_path):
-    (path := tmp_path / "run.yaml").write_bytes(content)
-    with pytest.raises(ConfigError, match="save the file as UTF-8"):
-        load_config(path)
 
 
 def test_anchors_and_merges_mean_what_they_mean_in_yaml(caplog):

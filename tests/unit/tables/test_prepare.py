@@ -31,6 +31,7 @@ from hpc_fl.tables.preprocessing.categories import sorted_categories
 from hpc_fl.training.evaluation.binary_metrics import log_odds_histogram, scores
 
 SITES = ("mayo", "charite", "hug")
+ENCODINGS = ("utf-8", "cp1252", "utf-16")
 PENALTY = 0.01
 
 
@@ -45,7 +46,7 @@ def save(path: Path, names: list[str], rows: Any, site: int) -> None:
 
     lines = [mark.join(names[place] for place in order)]
     lines += [mark.join(cell(row[place]) for place in order) for row in rows]
-    path.write_text("\n".join(lines) + "\n", encoding=("utf-8", "cp1252", "utf-16")[site])
+    path.write_text("\n".join(lines) + "\n", encoding=ENCODINGS[site])
 
 
 def trained(folder: Path, target: str, lr: float = 1.0, **changes: Any) -> RunDir:
@@ -58,7 +59,7 @@ def trained(folder: Path, target: str, lr: float = 1.0, **changes: Any) -> RunDi
             "rounds": 40, "model": "logistic", "telemetry": QUIET,
             "evaluate": {"every": 40, "parties": False},
             "data": {"name": "files", "local": True, "train": str(own), "target": target, "holdout": 0.0,
-                     "test": str(folder / "test.csv"), **options},
+                     "test": str(folder / "test.csv"), "encoding": ENCODINGS[transport.rank], **options},
             "training": {"steps": 1, "batch_size": None, "executor": "loop",
                          "optimizer": {"name": "SGD", "lr": lr, "weight_decay": PENALTY}},
             "strategy": {"name": "fedavgm", "momentum": 0.8}, "checkpoint": {"every": None}, **changes,

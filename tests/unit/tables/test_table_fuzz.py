@@ -121,6 +121,7 @@ def read_in_any_way(rng, path, names):
         missing=rng.choice(((), (0, 2.5, "a", "2024-03-12", True))),
         id_column=rng.choice((None, None, names[0])),
         legacy=rng.random() < 0.2,
+        encoding=rng.choice(ENCODINGS),
     )
     known = {names[0]: KnownType(rng.choice(("text", "number", "date")))} if rng.random() < 0.3 else {}
     with suppress(DataError):
@@ -145,11 +146,12 @@ def path(request, tmp_path, need):
 def test_written_tables_are_read_back(path):
     for rng in cases({".csv": 80, ".parquet": 20, ".xlsx": 4}[path.suffix]):
         written, meant = random_table(rng)
+        encoding = None
         if path.suffix == ".csv":
-            path.write_bytes(as_text(rng, written).encode(rng.choice(ENCODINGS)))
+            path.write_bytes(as_text(rng, written).encode(encoding := rng.choice(ENCODINGS)))
         else:
             write_table(path, written)
-        table = open_table(path, "y")
+        table = open_table(path, "y", options=ReadOptions(encoding=encoding))
         assert meant == {
             one.name: [
                 None if gap else one.words[int(value)] if one.kind == "text" else value

@@ -42,7 +42,7 @@ def schedule_of(path, parties, strategy="dpsgd", names=(), **options):
     ],
 )
 def test_a_path_in_any_usual_form_gets_metropolis_weights(tmp_path, name, text):
-    (tmp_path / name).write_text(text, encoding="utf-16" if name == "names.txt" else "utf-8")
+    (tmp_path / name).write_text(text, encoding="utf-8-sig" if name == "names.txt" else "utf-8")
     assert schedule_of(tmp_path / name, 4).matrix(0) == topology.metropolis(PATH)
 
 
