@@ -18,6 +18,7 @@ from hpc_fl.engine.assemble.scheduler import read_trace
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, DataError, HpcFlError
 from hpc_fl.gossip.topology import from_file
+from hpc_fl.sites.export.apply import score
 from hpc_fl.tables import Preprocessor
 
 TOWNS = ("Brno", "Přerov", "Třebíč")
@@ -156,3 +157,15 @@ def test_a_site_does_not_inherit_the_encoding_of_the_lead():
 @pytest.mark.parametrize("name", ["files", "text"])
 def test_a_stored_configuration_gains_the_key(name):
     assert migrate_config({"data": {"name": name}}, since=14)["data"] == {"name": name, "encoding": None}
+
+
+def test_a_resumed_run_may_name_the_encoding(tmp_path):
+    (table := tmp_path / "a.csv").write_bytes(TABLE.encode())
+    train(table, whole := tmp_path / "whole", "rounds=4")
+    train(table, run := tmp_path / "run")
+    table.write_bytes(TABLE.encode("cp1250"))
+    with pytest.raises(DataError, match=r"data\.encoding"):
+        train(table, run, "rounds=4", resume=True)
+    train(table, run, "rounds=4", "data.encoding=cp1250", resume=True)
+    assert RunDir(run).kept_config().data.encoding == "cp1250"
+    assert (score(RunDir(run), table).values == score(RunDir(whole), table, encoding="cp1250").values).all()

@@ -263,8 +263,8 @@ def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
 
 def test_the_guide_lists_the_keys_that_a_resumed_run_may_change() -> None:
     page = (ROOT / "docs" / "federated" / "README.md").read_text()
-    sentence = page.partition("A resumed run may change")[2].partition(".")[0]
-    assert sorted(re.findall(r"`(\w+)`", sentence)) == sorted(_CHANGEABLE_ON_RESUME)
+    sentence = page.partition("A resumed run may change")[2].partition(". ")[0]
+    assert sorted(re.findall(r"`([\w.]+)`", sentence)) == sorted(_CHANGEABLE_ON_RESUME)
 
 
 def test_own_code_runs_by_name_and_from_a_script(
