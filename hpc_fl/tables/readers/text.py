@@ -86,22 +86,24 @@ def read_table_text(path: Path, target: str, options: ReadOptions) -> TextFile:
     if is_workbook(start):
         sheet, remark = read_sheet(path, target, fill_merged=not options.blank_merged_cells)
         return _in_memory(path, sheet.text, remark, frozenset(sheet.rounded))
-    return _on_disk(path) or _in_memory(path, read_text(path, options.encoding))
+    with path.open("rb") as file:
+        extent = _measure(path, file)
+    return _on_disk(path, extent) or _in_memory(path, read_text(path, options.encoding))
 
 
-def _on_disk(path: Path) -> TextFile | None:
+def _on_disk(path: Path, extent: Extent) -> TextFile | None:
     """Return a UTF-8 file without holding it in memory, or None if it is not UTF-8 or has zero bytes."""
 
     def open_file() -> TextIO:
         return path.open(encoding="utf-8-sig")
 
     quotes = False
-    with suppress(UnicodeError), open_file() as text, path.open("rb") as file:
+    with suppress(UnicodeError), open_file() as text:
         while block := text.read(_BLOCK):
             if "\0" in block:
                 return None
             quotes = quotes or '"' in block
-        return TextFile(path, open_file, quotes, extent=_measure(path, file))
+        return TextFile(path, open_file, quotes, extent=extent)
     return None
 
 

@@ -117,7 +117,7 @@ def test_texts_load_without_a_writable_cache(tmp_path: Path, monkeypatch: pytest
     [
         ({"a": "one file"}, "a.txt: no document .* give more files, or others in data.test"),
         ({"a": "", "b": ""}, "no document with text"),
-        ({"a": b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 9, "b": "text"}, "a.txt is not text"),
+        ({"a": b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 9, "b": "text"}, "a.txt: line 1 is not UTF-8 text"),
         ({"a": b"\x1f\x8b\x08" + bytes(99), "b": "text"}, "a.txt is packed"),
     ],
 )
