@@ -10,16 +10,15 @@ import os
 import re
 import socket
 from base64 import b64encode
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
 from typing import Final
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from hpc_fl.errors import ConfigError
 
-_LONGEST_ANSWER: Final = 1 << 16
-_STATUS: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 _HOST: Final = re.compile(r"[A-Za-z0-9_.:%-]+")
 _URL: Final = re.compile(r"(?:([A-Za-z][A-Za-z0-9+.-]*)://)?(?:(.*)@)?([^@]*)", re.DOTALL)
 _EXPECTED: Final = "expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
@@ -139,11 +138,7 @@ def connect(address: tuple[str, int], proxy: Proxy | None, timeout: float) -> so
 
 
 def _open_tunnel(line: socket.socket, proxy: Proxy, target: str) -> None:
-    request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
-    if proxy.credentials is not None:
-        request += f"Proxy-Authorization: Basic {b64encode(proxy.credentials).decode()}\r\n"
-    line.sendall(f"{request}\r\n".encode())
-    status = _read_status(line, proxy)
+    status = _request_tunnel(line, proxy, target)
     if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         problem = (
             "needs a user and a password" if proxy.credentials is None else "rejects the user or password"
@@ -162,16 +157,21 @@ def _open_tunnel(line: socket.socket, proxy: Proxy, target: str) -> None:
         )
 
 
-def _read_status(line: socket.socket, proxy: Proxy) -> int:
-    """Read exactly the head of the proxy's answer. Its text is never shown, as it may repeat the request."""
-    # One byte at a time, because whatever follows the head belongs to TLS.
-    head = bytearray()
-    while not head.endswith((b"\r\n\r\n", b"\n\n")) and len(head) < _LONGEST_ANSWER:
-        if not (byte := line.recv(1)):
-            break
-        head += byte
-    if not head:
-        raise ConnectionResetError("the proxy closed the connection")
-    if len(head) == _LONGEST_ANSWER or not (status_line := _STATUS.match(head)):
-        raise ConfigError(f"{proxy} does not answer as an HTTP proxy; check its address and port")
-    return int(status_line[1])
+def _request_tunnel(line: socket.socket, proxy: Proxy, target: str) -> int:
+    """Return the status of the proxy's answer. Its text is never shown, as it may repeat the request."""
+    headers = {"Host": target}
+    if proxy.credentials is not None:
+        headers["Proxy-Authorization"] = f"Basic {b64encode(proxy.credentials).decode()}"
+    # set_tunnel would give the status only as part of the proxy's text.
+    with closing(HTTPConnection(proxy.host, proxy.port)) as http:
+        http.sock = line.dup()
+        try:
+            http.request("CONNECT", target, headers=headers)
+            with http.getresponse() as response:
+                return response.status
+        except ConnectionError:  # A proxy that hangs up raises an error of both kinds, and may come back.
+            raise
+        except HTTPException:
+            raise ConfigError(
+                f"{proxy} does not answer as an HTTP proxy; check its address and port"
+            ) from None

@@ -70,7 +70,10 @@ def test_tls_runs_end_to_end_through_the_tunnel(variable, host, keys, monkeypatc
     monkeypatch.setattr("hpc_fl.sites.tls.site.RETRY_SECONDS", 0.0)
     said = []
     not_yet = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
-    with leading(keys, told="CANARY") as lead, proxy(lead, not_yet, OPEN) as (address, requests, relayed):
+    with (
+        leading(keys, told="CANARY") as lead,
+        proxy(lead, not_yet, b"", OPEN) as (address, requests, relayed),
+    ):
         monkeypatch.setenv(variable, f"http://ann:s3cret%40/#@{address}/")
         site = join(lead, keys / "mayo.key", said, host)
         other = in_thread(transport_of, site)
