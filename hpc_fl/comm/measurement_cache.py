@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ import numpy as np
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.filesystem import user_folder
+from hpc_fl.core.outputs import replace_durably
 
 
 def max_over_ranks(transport: Transport, seconds: float) -> float:
@@ -58,9 +58,8 @@ class CachedMeasurement:
             return
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile("w", dir=self.path.parent, delete=False) as file:
-                json.dump({**_read(self.path), self._name: answer}, file)
-            Path(file.name).replace(self.path)
+            entries = {**_read(self.path), self._name: answer}
+            replace_durably(self.path, json.dumps(entries).encode(), concurrent=True)
         except OSError:
             return
 

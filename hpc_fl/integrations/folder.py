@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import CheckpointError
 from hpc_fl.integrations.model import CompressedModel, warn_of_no_residuals, warn_of_other_kind
 from hpc_fl.integrations.rank_files import foreign_file_error, is_state, save_state
@@ -35,7 +36,7 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
         _require_counts(folder / _COUNTS)
     for number, model in enumerate(models):
         if model.state.sharded:
-            # torch's fsync raises where it is unsupported, and torch.save syncs no file of the folder either.
+            # torch's fsync raises where it is unsupported.
             writer = FileSystemWriter(_sharded(folder, number), sync_files=False)
             save({_KEY: model.state}, storage_writer=writer)
         else:
@@ -43,7 +44,7 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
             save_state(model.state.state_dict(), file, _STATE_KEYS)
 
     if dist.get_rank() == 0:
-        (folder / _COUNTS).write_text(json.dumps(list(counts)))
+        replace_durably(folder / _COUNTS, json.dumps(list(counts)).encode())
         for number in range(len(models)):
             for rank, file in _rank_files(folder, number).items():
                 if rank >= dist.get_world_size():  # A larger job has used the folder before.

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import torch
 
+from hpc_fl.core.outputs import replacing
 from hpc_fl.errors import CheckpointError
 
 _ZIP_START: Final = b"PK\x03\x04"
@@ -40,7 +41,8 @@ def save_state(state: Mapping[str, Any], file: Path, keys: AbstractSet[str]) -> 
     """
     if (file.exists() or file.is_symlink()) and not is_state(file, keys):
         raise foreign_file_error(file)
-    torch.save(state, file)
+    with replacing(file) as draft:
+        torch.save(state, draft)
 
 
 def foreign_file_error(file: Path) -> CheckpointError:

@@ -13,7 +13,6 @@ from functools import cache, partial
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 from typing import Any, Final
 
 import numpy as np
@@ -22,6 +21,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.compression.backends.library import kernels_folder
 from hpc_fl.compression.backends.signature import Array
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.errors import ConfigError
 
 # No fused multiply-add and no flushing of subnormals, so that results are bitwise identical to the CPU's.
@@ -179,9 +179,7 @@ def _cache_folder() -> Path | None:
 def _store(path: Path, binary: bytes) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with NamedTemporaryFile(dir=path.parent, delete=False) as part:
-            part.write(binary)
-        Path(part.name).replace(path)  # atomic, because other ranks may write the same file
+        replace_durably(path, binary, concurrent=True)
     except OSError as error:
         _warn_once(
             f"Compiled kernels cannot be kept in {path.parent} ({error.strerror}), so every process compiles "

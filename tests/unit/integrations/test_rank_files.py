@@ -8,7 +8,7 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.integrations.folder import load_folder, save_folder
 from hpc_fl.integrations.model import CompressedModel, Options
 from hpc_fl.integrations.parties import remove_states
-from hpc_fl.integrations.rank_files import save_state
+from hpc_fl.integrations.rank_files import peek, save_state
 
 STATE = {"step": 1, "outer": {}, "buffers": {}}
 USERS_FILES = {
@@ -69,3 +69,11 @@ def test_a_removed_checkpoint_takes_only_the_parties_states_with_it(tmp_path, us
     remove_states(folder)
     assert sorted(file.name for file in folder.glob("*")) == users
     assert folder.exists() == bool(users)
+
+
+def test_a_failed_save_leaves_the_earlier_state(tmp_path):
+    save_state({"step": 1}, file := tmp_path / "compression_0.pt", {"step"})
+    with pytest.raises(TypeError, match="pickle"):
+        save_state({"step": (number for number in ())}, file, {"step"})
+    assert peek(file) == {"step": 1}
+    assert [*tmp_path.iterdir()] == [file]
