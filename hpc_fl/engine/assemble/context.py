@@ -368,7 +368,9 @@ def _with_training(
     flat = placed.flat
     record = PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
-    schedule = make_schedule(placed.config, transport, parties.placement, parties.node_names)
+    schedule = make_schedule(
+        placed.config, transport, parties.placement, parties.node_names, resumed=placed.before.resumed
+    )
     # Record each reason for which no epsilon holds in this run.
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)

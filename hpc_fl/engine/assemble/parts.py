@@ -230,7 +230,12 @@ def pick_device(name: str, local_rank: int) -> torch.device:
 
 
 def make_schedule(
-    config: Config, transport: Transport, placement: Placement, names: Sequence[str] = ()
+    config: Config,
+    transport: Transport,
+    placement: Placement,
+    names: Sequence[str] = (),
+    *,
+    resumed: bool = False,
 ) -> topology.Schedule | None:
     """Build the gossip mixing matrices, or return None without a topology. Every rank must call this.
 
@@ -239,6 +244,7 @@ def make_schedule(
         transport: The ranks that host parties.
         placement: Each rank's party ids.
         names: The parties' names by id, if a graph's named nodes are to be matched to them.
+        resumed: Whether the run has begun, perhaps before graph files had a limit on their size.
 
     Raises:
         ConfigError: If the topology does not suit the parties or the strategy.
@@ -247,17 +253,19 @@ def make_schedule(
         return None
     section = config.exchange.topology
     try:
-        return _schedule(config, _topology(section, config, transport, placement), names)
+        return _schedule(config, _topology(section, config, transport, placement, resumed=resumed), names)
     except TopologyError as error:
         if isinstance(section, FromFile) and section.directed is None:
             # A file is directed by default only if the run can use it that way.
             with suppress(TopologyError):
-                undirected = topology.from_file(section.path, directed=False, size=config.parties)
+                undirected = topology.from_file(
+                    section.path, directed=False, size=config.parties, limited=not resumed
+                )
                 return _schedule(config, undirected, names)
         raise ConfigError(f"exchange.topology: {error}") from error
 
 
-def graph_edges(config: Config, names: Sequence[str]) -> Iterator[Int64Array]:
+def graph_edges(config: Config, names: Sequence[str], *, resumed: bool = False) -> Iterator[Int64Array]:
     """Yield the edges of each round of a topology without groups. See :func:`make_schedule` for the errors.
 
     This avoids the mixing matrices, which take minutes on a large graph that may then not fit into memory.
@@ -269,7 +277,8 @@ def graph_edges(config: Config, names: Sequence[str]) -> Iterator[Int64Array]:
             yield from _PERIODIC[section.name](config.parties, **section.options())
         elif not isinstance(section, FromFile):
             yield from period_edges(_for_parties(config, _topology(section, config, solo(), ()), names))
-        elif schedule := make_schedule(config, solo(), (), names):  # The weights decide a file's direction.
+        elif schedule := make_schedule(config, solo(), (), names, resumed=resumed):
+            # The weights decide a file's direction.
             yield from period_edges(schedule)
     except TopologyError as error:
         raise ConfigError(f"exchange.topology: {error}") from error
@@ -310,12 +319,14 @@ def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -
 
 
 def _topology(
-    section: Named, config: Config, transport: Transport, placement: Placement
+    section: Named, config: Config, transport: Transport, placement: Placement, *, resumed: bool = False
 ) -> topology.Topology:
     options = section.options()
     # Only a graph from a file has a path, and only a hierarchical one has a group.
     if "path" in options:
-        return topology.from_file(options["path"], directed=options["directed"], size=config.parties)
+        return topology.from_file(
+            options["path"], directed=options["directed"], size=config.parties, limited=not resumed
+        )
     if "group" in options:
         groups = GROUPS[options["group"]](transport, placement)
         between = getattr(topology, options["between"])

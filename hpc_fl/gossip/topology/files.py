@@ -38,7 +38,9 @@ _PEAK_PER_BYTE: Final = 40
 """The bytes of memory that parsing takes for each byte of a matrix of single digits."""
 
 
-def from_file(path: str | Path, *, directed: bool | None = None, size: int | None = None) -> Topology:
+def from_file(
+    path: str | Path, *, directed: bool | None = None, size: int | None = None, limited: bool = True
+) -> Topology:
     """Read a static topology from a file, in the format that its extension selects.
 
     - ``.edges``, ``.edgelist``: one edge per line, as ``j i`` or ``j i weight``, or as networkx writes it. A
@@ -55,6 +57,7 @@ def from_file(path: str | Path, *, directed: bool | None = None, size: int | Non
         directed: Whether an edge goes only from its first node to its second. With None it goes both ways,
             unless the format says otherwise, or the file has only numbers and is connected as it stands.
         size: The expected number of nodes, which tells a first line of counts from an edge.
+        limited: Whether to refuse a file of more than 6 MB, unless it holds a matrix.
 
     Returns:
         The topology, named after the file.
@@ -65,25 +68,26 @@ def from_file(path: str | Path, *, directed: bool | None = None, size: int | Non
     path = Path(path)
     if (suffix := path.suffix.lower()) not in _READERS:
         raise TopologyError(f"{path.name}: a file that ends in {' '.join(_READERS)} expected")
-    text = _read_text(path, size)
+    text = _read_text(path, size, limited)
     topology = _READERS[suffix](_GraphFile(path, text, directed, size))
     # Only the text tells a rounded 0.333 from a wrong 0.3330.
     has_three_decimals = re.search(r"\.\d{3}", text) and not re.search(r"\.\d{4}", text)
     return replace(topology, decimals=3) if has_three_decimals else topology
 
 
-def _read_text(path: Path, size: int | None) -> str:
+def _read_text(path: Path, size: int | None, limited: bool) -> str:
     """Return the text of a graph file for ``size`` nodes, after checking that it is small enough to parse."""
     try:
         nbytes = path.stat().st_size
-        if size is not None:
+        if limited and size is not None:
             _require_within_limit(path, nbytes, size)
         advice = "list only the edges, or use a built-in topology"
         require_memory(f"{path.name}: parsing it", _PEAK_PER_BYTE * nbytes, advice, TopologyError)
         text = decode(path.read_bytes())
     except (OSError, UnicodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
-    _require_within_limit(path, len(text), _matrix_rows(text, path.suffix.lower()))
+    if limited:
+        _require_within_limit(path, len(text), _matrix_rows(text, path.suffix.lower()))
     return text
 
 

@@ -7,9 +7,11 @@ import pytest
 
 import hpc_fl
 from hpc_fl.checkpoint.migrations import migrate_config
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_clock
 from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.engine.assemble import context
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import graph
@@ -116,6 +118,17 @@ def test_a_matrix_may_exceed_the_limit_of_other_graph_files(suffix, tmp_path, mo
     np.savetxt(tmp_path / "graph.csv", matrix, delimiter=",")
     (tmp_path / "graph.json").write_text(json.dumps({"matrix": matrix.tolist()}))
     assert topology.from_file(tmp_path / f"graph.{suffix}", size=8).size == 8
+
+
+def test_a_run_that_began_with_a_graph_file_above_the_limit_resumes(tmp_path, monkeypatch):
+    (graph_file := tmp_path / "graph.edges").write_text("0 1\n1 2\n2 3\n" + "# padding\n" * 100)
+    settings = [*BASE, "parties=4", f"exchange.topology={{name: file, path: '{graph_file}'}}"]
+    hpc_fl.train(hpc_fl.load_config(None, settings), run_dir=tmp_path / "run")
+    monkeypatch.setattr("hpc_fl.gossip.topology.files._MOST_BYTES", 100)
+    longer = hpc_fl.load_config(None, [*settings, "rounds=2"])
+    run_ranks(2, lambda transport: Session(longer, transport, run_dir=tmp_path / "run", resume=True).run())
+    with pytest.raises(HpcFlError, match="the limit is 100 "):
+        hpc_fl.train(longer, run_dir=tmp_path / "new")
 
 
 @pytest.mark.parametrize(

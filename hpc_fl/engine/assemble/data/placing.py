@@ -40,7 +40,9 @@ def place_parties(
         return balanced
 
     names = () if before.unnamed_nodes else names
-    edges = list(graph_edges(config.model_copy(update={"parties": len(sizes)}), names))
+    edges = list(
+        graph_edges(config.model_copy(update={"parties": len(sizes)}), names, resumed=before.resumed)
+    )
     # The ranks that share a party's layers each decide with other peers, and must come to one result.
     machines = host_names(transport) if config.parallel.party_ranks == 1 else [""] * ranks
     return with_neighbours_together(balanced, round_loads(config, sizes), edges, machines)
