@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from hpc_fl.core.limits import MOST_ROUNDS
+from hpc_fl.core.limits import LARGEST_INTEGER, MOST_ROUNDS
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -345,6 +345,7 @@ class From14(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree, accept=[])
+        _cap_integers(tree)
         if isinstance(data := tree.get("data"), dict) and data.get("name") in ("files", "text"):
             _add_missing(data, encoding=None)
 
@@ -412,6 +413,15 @@ def require_known_format(source: object, number: Any) -> None:
         raise ConfigError(
             f"{source}: written by a newer hpc_fl (format {number}; this one reads 1 to {FORMAT}): update it"
         )
+
+
+def _cap_integers(section: Tree) -> None:
+    """Lower each key beyond int64, which could only mean "never" or "all". A user's ``args`` are kept."""
+    for key, value in section.items():
+        if isinstance(value, dict) and key != "args":
+            _cap_integers(value)
+        elif isinstance(value, int) and value > LARGEST_INTEGER:
+            section[key] = LARGEST_INTEGER
 
 
 def _add_missing(section: Any, **keys: Any) -> None:

@@ -13,16 +13,25 @@ from pydantic import (
     Discriminator,
     Tag,
     create_model,
+    field_validator,
 )
 
 from hpc_fl.config.functions import FUNCTION_NAME
 from hpc_fl.config.yaml_loader import AnyValue
+from hpc_fl.core.limits import LARGEST_INTEGER
 
 
 class Section(BaseModel):
     """A frozen part of a configuration; unknown keys are refused."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    @field_validator("*")
+    @classmethod
+    def _check_fits_int64(cls, value: Any) -> Any:
+        if isinstance(value, int) and value > LARGEST_INTEGER:
+            raise ValueError(f"got {value}, expected at most {LARGEST_INTEGER}")
+        return value
 
 
 class Named(Section):

@@ -6,6 +6,8 @@ from pydantic import Field
 
 MOST_ROUNDS: Final = 10**15
 """Round numbers are also stored as float64, which holds integers up to this size exactly."""
+LARGEST_INTEGER: Final = 2**63 - 1
+"""The largest value of any integer key, because NumPy and torch count in int64."""
 
 Positive = Annotated[float, Field(gt=0)]
 Count = Annotated[int, Field(ge=1)]

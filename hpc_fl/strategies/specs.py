@@ -7,7 +7,7 @@ This module imports neither NumPy nor torch, so that validating a configuration 
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Literal
 
-from hpc_fl.core.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
+from hpc_fl.core.limits import Count, Fraction, NonNegativeInt, NotNegative, Population, Positive, Share
 
 Weighting = Literal["samples", "equal", "tokens"] | tuple[Positive, ...] | dict[str | int, Positive]
 """A party's weight in the mean: its number of samples, 1, its number of labelled tokens, or a given number.
@@ -296,7 +296,7 @@ class FedAsyncSpec(GlobalModelSpec):
 class FedBuffSpec(GlobalModelSpec):
     """Asynchronous: every ``buffer`` arrivals make a version of the model."""
 
-    buffer: Count = 8
+    buffer: Population = 8
     lr: Positive = 1.0
     staleness: Ages = "polynomial"
     compensate: NotNegative = 0.0

@@ -23,6 +23,10 @@ BASE = "rounds=1", "model=logistic", "partition=shuffle", "training.executor=loo
     ("setting", "says"),
     [
         (f"rounds={10**18}", "rounds"),
+        (f"training.batch_size={2**63}", "training.batch_size: got"),
+        (f"exchange.aggregator={{name: median, bucket: {2**63}}}", "aggregator.bucket: got"),
+        (f"pace={{name: ssp, bound: {2**63}}}", "pace.bound: got"),
+        ("strategy={name: fedbuff, buffer: 1e9}", "strategy.buffer: got"),
         (f"training.epochs={10**11}", "training.epochs"),
         (
             f"training={{steps: {10**9}, batch_size: 1000, executor: loop}}",
@@ -158,6 +162,18 @@ def test_a_stored_run_with_more_rounds_than_are_now_accepted_opens():
     assert (
         hpc_fl.make_config({"rounds": migrate_config({"rounds": 10**18}, since=5)["rounds"]}).rounds == 10**15
     )
+
+
+def test_a_stored_run_with_an_interval_beyond_int64_opens():
+    stored = {"checkpoint": {"every": 10**30}, "model": {"name": "own:model", "args": {"seed": 10**30}}}
+    config = hpc_fl.make_config(migrate_config(stored, since=14))
+    assert (config.checkpoint.every, config.model.args) == (2**63 - 1, {"seed": 10**30})
+
+
+def test_the_largest_staleness_bound_does_not_overflow(tmp_path):
+    settings = [*BASE, "rounds=4", "parties=2", f"pace={{name: ssp, bound: {2**63 - 1}}}"]
+    with np.errstate(over="raise"):
+        hpc_fl.train(hpc_fl.load_config(None, settings), run_dir=tmp_path)
 
 
 def test_the_time_left_of_an_endless_run_is_printed():

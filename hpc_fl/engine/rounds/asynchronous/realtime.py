@@ -204,7 +204,7 @@ class RealTimeScheduler(ArrivalScheduler):
             eligible = self._hosted if self._pending_count() < self._buffer else ()
         else:
             # Each party has one pending update at most, and under SSP leads the slowest by at most the bound.
-            limit = np.inf if self._bound is None else self._updates[self._parties].min() + self._bound
+            limit = np.inf if self._bound is None else int(self._updates[self._parties].min()) + self._bound
             idle = (party for party in self._hosted if party not in self._pending)
             eligible = [party for party in idle if self._updates[party] <= limit]
         return min(eligible, key=turns.__getitem__, default=None)
