@@ -1,4 +1,4 @@
-"""The choice of the addresses on which ranks listen. Only the standard library is imported.
+"""The choice of the addresses on which ranks listen.
 
 Of ``GLOO_SOCKET_IFNAME``, the first name counts. ``NCCL_SOCKET_IFNAME`` holds prefixes (``ib,eth``), whole
 names (``=eth1``) or exclusions (``^lo,docker``). Its first match counts, within ``NCCL_SOCKET_FAMILY``, and a
@@ -6,7 +6,6 @@ host without a match warns and ignores the variable. An interface or a name with
 IPv4.
 """
 
-import ctypes
 import logging
 import os
 import socket
@@ -17,29 +16,16 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from hpc_fl.errors import ConfigError, listed
 
 LOOPBACK: Final = "127.0.0.1"
 _ANY_PORT: Final = 9
 _LISTENING: Final = "0A"
 """The state of a listening socket in /proc/net/tcp."""
-_UP: Final = 1
-"""The flag IFF_UP."""
-_ADDRESS_BYTES: Final[dict[int, slice]] = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}
-"""The place of the address in a ``sockaddr_in`` and a ``sockaddr_in6``."""
 
 _warn_once: Final = cache(logging.getLogger("hpc_fl").warning)
-
-
-class _InterfaceAddress(ctypes.Structure):
-    """The first fields of getifaddrs(3)'s ``struct ifaddrs``."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.POINTER(ctypes.c_ushort)),  # A sockaddr begins with its family.
-    )
 
 
 def host_id() -> str:
@@ -59,22 +45,18 @@ def own_addresses() -> list[tuple[str, str]]:
 
     IPv4 comes first. Link-local IPv6 addresses are excluded, because each host writes them differently.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    first = ctypes.c_void_p()
+    up = {name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")}
+    by_interface = psutil.net_if_addrs()
+    # An alias such as eth0:1 has the state and the index of its interface.
+    names = sorted((name for name in by_interface if name.partition(":")[0] in up), key=socket.if_nametoindex)
     addresses = []
-    if libc.getifaddrs(ctypes.byref(first)):
-        raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
-
-    # Walk the linked list. entry.address[0] is the address family, of which only IPv4 and IPv6 count.
-    pointer = first.value
-    while pointer:
-        entry = _InterfaceAddress.from_address(pointer)
-        if entry.flags & _UP and entry.address and (part := _ADDRESS_BYTES.get(entry.address[0])):
-            address = ip_address(ctypes.string_at(entry.address, part.stop)[part])
-            if entry.address[0] == socket.AF_INET or not address.is_link_local:
-                addresses.append((os.fsdecode(entry.name), str(address)))
-        pointer = entry.next
-    libc.freeifaddrs(first)
+    for family in (socket.AF_INET, socket.AF_INET6):
+        for name in names:
+            for entry in by_interface[name]:
+                if entry.family != family:
+                    continue
+                if family == socket.AF_INET or not ip_address(entry.address).is_link_local:
+                    addresses.append((name, entry.address))
     return addresses
 
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -220,6 +221,25 @@ def test_a_corrupt_or_endless_line_closes_the_channel_of_the_monitor(monkeypatch
             assert channel.receive() == expected
     assert channel.closed
     assert "corrupt" in channel.ending
+
+
+def test_addresses_of_interfaces_that_are_up_come_by_family_and_index(monkeypatch):
+    def entries(*texts):
+        return [SimpleNamespace(family=addresses.family_of(text), address=text) for text in texts]
+
+    assigned = {
+        "ib0": entries("192.0.2.2", "2001:db8::2", "fe80::1%ib0"),
+        "ib0:1": entries("192.0.2.3"),
+        "down0": entries("192.0.2.9"),
+        "eth0": entries("2001:db8::1"),
+    }
+    flags = {"eth0": "up,running", "ib0": "up", "down0": "broadcast"}
+    stats = {name: SimpleNamespace(flags=text) for name, text in flags.items()}
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: assigned)
+    monkeypatch.setattr("psutil.net_if_stats", lambda: stats)
+    monkeypatch.setattr("socket.if_nametoindex", {"eth0": 2, "ib0": 3, "ib0:1": 3}.get)
+    expected = [("ib0", "192.0.2.2"), ("ib0:1", "192.0.2.3"), ("eth0", "2001:db8::1"), ("ib0", "2001:db8::2")]
+    assert addresses.own_addresses() == expected
 
 
 @pytest.fixture
