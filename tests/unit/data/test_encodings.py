@@ -12,7 +12,6 @@ from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.cli import app
 from hpc_fl.comm.launch.hosts import read_hostfile
 from hpc_fl.config.load import read_yaml
-from hpc_fl.config.scopes import Scope, scope_of
 from hpc_fl.data.text_files import read_text
 from hpc_fl.engine.assemble.scheduler import read_trace
 from hpc_fl.engine.rundir import RunDir
@@ -148,10 +147,6 @@ def test_apply_takes_the_encoding_of_the_run_or_its_own(tmp_path):
         assert result.exit_code == 0, result.output
         scores.add(output.read_text())
     assert len(scores) == 1
-
-
-def test_a_site_does_not_inherit_the_encoding_of_the_lead():
-    assert scope_of("data.encoding") is Scope.OWN
 
 
 @pytest.mark.parametrize("name", ["files", "text"])

@@ -223,3 +223,10 @@ def test_rank_zero_cannot_pool_local_data_or_switch_off_the_audit_log() -> None:
 @pytest.mark.parametrize("offered", [{"rounds": -1}, {"data": 3}, {"training": {"optimizer": "swa_utils"}}])
 def test_an_invalid_configuration_from_rank_zero_is_refused(offered: dict[str, Any]) -> None:
     assert review(offered, {}, study(), SiteRules()).conflicts
+
+
+def test_a_site_names_its_own_encoding_and_does_not_inherit_the_leads() -> None:
+    lead = study()
+    lead = lead.model_copy(update={"data": lead.data.model_copy(update={"encoding": "cp1252"})})
+    assert at_site(lead).config.data.encoding is None
+    assert at_site(lead, "data.encoding=cp1250").config.data.encoding == "cp1250"
