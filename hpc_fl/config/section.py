@@ -13,10 +13,12 @@ from pydantic import (
     Discriminator,
     Tag,
     create_model,
+    field_validator,
 )
 
 from hpc_fl.config.functions import FUNCTION_NAME
 from hpc_fl.config.yaml_loader import AnyValue
+from hpc_fl.core.limits import LARGEST_INTEGER
 
 
 class Section(BaseModel):
@@ -29,6 +31,13 @@ class Section(BaseModel):
         copy = self.model_copy(update=defaults)
         copy.model_fields_set.difference_update(defaults)
         return copy
+
+    @field_validator("*")
+    @classmethod
+    def _check_fits_int64(cls, value: Any) -> Any:
+        if isinstance(value, int) and value > LARGEST_INTEGER:
+            raise ValueError(f"got {value}, expected at most {LARGEST_INTEGER}")
+        return value
 
 
 class Named(Section):

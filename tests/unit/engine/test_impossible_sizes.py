@@ -7,9 +7,11 @@ import pytest
 
 import hpc_fl
 from hpc_fl.checkpoint.migrations import migrate_config
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_clock
 from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.engine.assemble import context
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import graph
@@ -21,6 +23,10 @@ BASE = "rounds=1", "model=logistic", "partition=shuffle", "training.executor=loo
     ("setting", "says"),
     [
         (f"rounds={10**18}", "rounds"),
+        (f"training.batch_size={2**63}", "training.batch_size: got"),
+        (f"exchange.aggregator={{name: median, bucket: {2**63}}}", "aggregator.bucket: got"),
+        (f"pace={{name: ssp, bound: {2**63}}}", "pace.bound: got"),
+        ("strategy={name: fedbuff, buffer: 1e9}", "strategy.buffer: got"),
         (f"training.epochs={10**11}", "training.epochs"),
         (
             f"training={{steps: {10**9}, batch_size: 1000, executor: loop}}",
@@ -118,6 +124,17 @@ def test_a_matrix_may_exceed_the_limit_of_other_graph_files(suffix, tmp_path, mo
     assert topology.from_file(tmp_path / f"graph.{suffix}", size=8).size == 8
 
 
+def test_a_run_that_began_with_a_graph_file_above_the_limit_resumes(tmp_path, monkeypatch):
+    (graph_file := tmp_path / "graph.edges").write_text("0 1\n1 2\n2 3\n" + "# padding\n" * 100)
+    settings = [*BASE, "parties=4", f"exchange.topology={{name: file, path: '{graph_file}'}}"]
+    hpc_fl.train(hpc_fl.load_config(None, settings), run_dir=tmp_path / "run")
+    monkeypatch.setattr("hpc_fl.gossip.topology.files._MOST_BYTES", 100)
+    longer = hpc_fl.load_config(None, [*settings, "rounds=2"])
+    run_ranks(2, lambda transport: Session(longer, transport, run_dir=tmp_path / "run", resume=True).run())
+    with pytest.raises(HpcFlError, match="the limit is 100 "):
+        hpc_fl.train(longer, run_dir=tmp_path / "new")
+
+
 @pytest.mark.parametrize(
     "build",
     [
@@ -145,6 +162,18 @@ def test_a_stored_run_with_more_rounds_than_are_now_accepted_opens():
     assert (
         hpc_fl.make_config({"rounds": migrate_config({"rounds": 10**18}, since=5)["rounds"]}).rounds == 10**15
     )
+
+
+def test_a_stored_run_with_an_interval_beyond_int64_opens():
+    stored = {"checkpoint": {"every": 10**30}, "model": {"name": "own:model", "args": {"seed": 10**30}}}
+    config = hpc_fl.make_config(migrate_config(stored, since=14))
+    assert (config.checkpoint.every, config.model.args) == (2**63 - 1, {"seed": 10**30})
+
+
+def test_the_largest_staleness_bound_does_not_overflow(tmp_path):
+    settings = [*BASE, "rounds=4", "parties=2", f"pace={{name: ssp, bound: {2**63 - 1}}}"]
+    with np.errstate(over="raise"):
+        hpc_fl.train(hpc_fl.load_config(None, settings), run_dir=tmp_path)
 
 
 def test_the_time_left_of_an_endless_run_is_printed():
