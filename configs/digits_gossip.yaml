@@ -1,6 +1,6 @@
 # The digits run without a global model: each party mixes its own model with those of its neighbours, and sends one
 # bit for each parameter. Compare `model_accuracy`, of the parties' own models, with digits.yaml's `accuracy`.
-# `hpc-fl bench gossip where=table` compares allreduce and gossip, with and without compression.
+# `python -m benchmarks gossip where=table` compares allreduce and gossip, with and without compression.
 name: digits_gossip
 rounds: 30
 parties: 10

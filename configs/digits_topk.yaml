@@ -1,6 +1,6 @@
 # The digits run with compressed updates: each party sends the 10% of its update that is largest, and keeps the
 # rest for its next one (error feedback, which top-k has by default). `hpc-fl compare` compares it with digits.yaml,
-# and `hpc-fl bench convergence` measures what compression costs in accuracy.
+# and `python -m benchmarks convergence` measures what compression costs in accuracy.
 name: digits_topk
 rounds: 30
 parties: 10

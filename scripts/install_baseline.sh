@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs another framework in an environment of its own, as a baseline of `hpc-fl bench faults` or `simulators`.
+# Installs another framework in an environment of its own, as a baseline of `python -m benchmarks faults` or `simulators`.
 #
 #   bash scripts/install_baseline.sh torchft|flwr|pfl [FOLDER]
 #

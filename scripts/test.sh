@@ -50,7 +50,7 @@ if [[ "${1:-}" == --null-cuda ]]; then
     bash tests/null_cuda/install.sh "$null"
     (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m null_cuda.step_cost ||
         failed+=("a step's cost")
-    (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" hpc-fl bench parallel case=untraced --strict ||
+    (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m benchmarks parallel case=untraced --strict ||
         failed+=("a split's host time")
     OMP_NUM_THREADS=1 bash tests/null_cuda/run.sh "$null" python -m pytest --ignore-costs -n auto --dist worksteal \
         "${@:-tests/gpu}" || code=$?

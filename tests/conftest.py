@@ -36,7 +36,9 @@ for _signum in (signal.SIGHUP, signal.SIGINT):
 
 # Every Python process that a test starts runs the sitecustomize.py in this folder.
 _STARTUP = str(Path(__file__).parent / "support" / "startup")
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _STARTUP]))
+# It also finds the checkout's benchmarks, and not the package of that name that Opacus installs.
+_CHECKOUT = str(Path(__file__).parents[1])
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _STARTUP, _CHECKOUT]))
 
 # Sites must reach a test's lead directly, and never through the machine's proxy.
 for _name in ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"):

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
-from hpc_fl.bench.catalog import BENCHMARKS, Options
+from hpc_fl.bench.catalog import BENCHMARKS, INSTALLED, Options, Suite
 from hpc_fl.core.own_files import require_output
 from hpc_fl.errors import ConfigError
 
@@ -19,6 +19,8 @@ _OUTPUT_OPTIONS: Final = ("plot", "figure", "record")
 class BenchmarkOptions(dict[str, str]):
     """The options of a benchmark: those given as ``key=value``, and defaults for the others."""
 
+    suite: ClassVar[Suite] = INSTALLED
+
     def __init__(
         self, benchmark: str, given: Mapping[str, str], declared: Options | None = None, **computed: str
     ) -> None:
@@ -27,13 +29,13 @@ class BenchmarkOptions(dict[str, str]):
         Args:
             benchmark: The benchmark's name.
             given: The options from the command line.
-            declared: The accepted options. By default, those of ``BENCHMARKS[benchmark]``.
+            declared: The accepted options. By default, those of the benchmark's entry in ``suite``.
             **computed: The defaults of the options that are declared with None.
 
         Raises:
             ConfigError: If ``given`` has an option that is not declared.
         """
-        declared = BENCHMARKS[benchmark].options if declared is None else declared
+        declared = self.suite.benchmarks[benchmark].options if declared is None else declared
         default = {key: computed[key] if value is None else value for key, (value, _) in declared.items()}
         if unknown := sorted(given.keys() - default):
             raise ConfigError(f"bench {benchmark}: got {unknown[0]!r}, expected {', '.join(default)}")
@@ -69,15 +71,23 @@ class BenchmarkOptions(dict[str, str]):
         return numbers[0]
 
 
-def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, quick: bool = False) -> bool:
+def run_benchmark(
+    name: str,
+    options: Sequence[str],
+    json_file: Path | None,
+    *,
+    quick: bool = False,
+    suite: Suite = INSTALLED,
+) -> bool:
     """Run a benchmark and print its records as they are measured.
 
     Args:
-        name: A key of ``BENCHMARKS``.
+        name: The name of a benchmark of ``suite``.
         options: The benchmark's options, as ``key=value`` strings.
         json_file: A file that is rewritten after each case, so that an interrupted run keeps its results.
         quick: Whether to apply the benchmark's reduced settings, which ``options`` override. No target is
             then checked.
+        suite: The benchmarks to choose from.
 
     Returns:
         Whether no record missed its target.
@@ -89,25 +99,27 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     from hpc_fl.bench.record import TITLES, Record, caption, header, print_records, write_records
     from hpc_fl.core.telemetry.track import say
 
-    if name not in BENCHMARKS:
-        raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
-    minutes = BENCHMARKS[name].minutes
-    quick_options = BENCHMARKS[name].quick
+    if name not in suite.benchmarks:
+        raise ConfigError(
+            f"bench: got {name!r}, expected one of {', '.join(suite.benchmarks)}. "
+            f"{suite.others.format(name=name)}"
+        )
+    benchmark = suite.benchmarks[name]
 
     # Parse the options. Of two with one key the later wins, so the quick settings come first.
-    if any("config" in declared for declared in BENCHMARKS[name].case_options.values()):
+    if any("config" in declared for declared in benchmark.case_options.values()):
         # A configuration file is given as for ``hpc-fl train``.
         options = [option if "=" in option else f"config={option}" for option in options]
         files = [option for option in options if option.startswith("config=")]
         if len(files) > 1:
             raise ConfigError(f"{files[1]}: give only one configuration file; options are written key=value")
-    presets = quick_options.split() if quick else []
+    presets = benchmark.quick.split() if quick else []
     pairs = [option.partition("=") for option in [*presets, *options]]
     if malformed := [key for key, sign, _ in pairs if not sign]:
         raise ConfigError(f"bench {name}: {malformed[0]!r}: options are written key=value")
 
     # A benchmark may print its records itself, with a function named ``show``.
-    module = import_module(f"hpc_fl.bench.{name}")
+    module = import_module(f"{suite.package}.{name}")
     show = getattr(module, "show", print_records)
     head = header(name)
     records = list[Record]()
@@ -121,10 +133,11 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
         write_records(json_file, head, records)
     column_titles = f"\n{TITLES}" if show is print_records else ""
     print(caption(head), column_titles, flush=True)
-    duration = "two minutes at most" if quick else f"about {minutes} minutes on 2 cores; --quick: two at most"
-    say(f"bench {name}: {duration}")
     if quick:
+        say(f"bench {name}: two minutes at most")
         say("The targets are set for the full size, so --quick checks none.")
+    else:
+        say(f"bench {name}: about {benchmark.minutes} minutes on 2 cores; --quick: two at most")
 
     for case_records in module.run({key: value for key, _, value in pairs}):
         # ``bar`` is a record's target, and ``holds`` says whether the target is met.

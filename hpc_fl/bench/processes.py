@@ -36,7 +36,7 @@ def run_command(command: Sequence[str], timeout: float | None = None, **variable
     """
     env = environment({**os.environ, **variables})
     process = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
-    return _checked_stdout(process, " ".join(command))
+    return checked_stdout(process, " ".join(command))
 
 
 def run_worker(
@@ -61,7 +61,7 @@ def run_worker(
         HpcFlError: If the worker fails.
         TransportTimeout: If a worker on a virtual cluster exceeds ``timeout``.
     """
-    program = _command(sys.executable, work, arguments)
+    program = worker_command(sys.executable, work, arguments)
     return run_program(program, work.__module__, where, per_host, timeout, variables)
 
 
@@ -84,50 +84,31 @@ def run_program(
             printed = run_command(command, timeout, **env)
         else:
             process = where.run(program, per_host=per_host, timeout=timeout, capture=True, env=env)
-            printed = _checked_stdout(process, f"{name} in the lab")
-    return _answer(printed)
+            printed = checked_stdout(process, f"{name} in the lab")
+    return read_answer(printed)
 
 
 def run_worker_by_torchrun(work: Callable[..., object], *arguments: object, where: int) -> Any:
     """Call ``work(*arguments)`` as :func:`run_worker` does, on ``where`` ranks that torchrun starts here."""
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    program = [f"--nproc-per-node={where}", "--no-python", *_command(sys.executable, work, arguments)]
+    program = [f"--nproc-per-node={where}", "--no-python", *worker_command(sys.executable, work, arguments)]
     with tempfile.TemporaryDirectory() as cache:
-        return _answer(run_command([*launcher, *program], TIME_LIMIT, XDG_CACHE_HOME=cache))
+        return read_answer(run_command([*launcher, *program], TIME_LIMIT, XDG_CACHE_HOME=cache))
 
 
-def run_on_host(
-    work: Callable[..., object],
-    *arguments: object,
-    lab: NetLab,
-    host: int,
-    timeout: float = TIME_LIMIT,
-    python: str = sys.executable,
-) -> Any:
-    """Call ``work(*arguments)`` in one process on a host of ``lab``, without MPI or GPUs.
-
-    The process has a PID namespace of its own, so none of its descendants survives the call. ``python`` is
-    its interpreter. See :func:`run_worker` for the other arguments, the result and the errors.
-    """
-    with tempfile.TemporaryDirectory() as scratch:
-        env = {"XDG_CACHE_HOME": scratch, "TMPDIR": scratch, "CUDA_VISIBLE_DEVICES": ""}
-        env["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # c10d prints a stack trace for each lost connection.
-        program = _command(python, work, arguments)
-        process = lab.execute(host, program, timeout=timeout, capture=True, env=env)
-    return _answer(_checked_stdout(process, f"{work.__module__} in the lab"))
-
-
-def _command(python: str, work: Callable[..., object], arguments: Sequence[object]) -> list[str]:
+def worker_command(python: str, work: Callable[..., object], arguments: Sequence[object]) -> list[str]:
+    """Return the command by which the interpreter ``python`` calls ``work(*arguments)``."""
     return [python, *module_command(__name__)[1:], work.__module__, work.__name__, json.dumps(arguments)]
 
 
-def _answer(printed: str) -> Any:
+def read_answer(printed: str) -> Any:
     """Return the result that rank 0 has printed as JSON, on the only line that starts with the marker."""
     [answer] = (line for line in printed.splitlines() if line.startswith(_ANSWER))
     return json.loads(answer.removeprefix(_ANSWER))
 
 
-def _checked_stdout(process: subprocess.CompletedProcess[str], name: str) -> str:
+def checked_stdout(process: subprocess.CompletedProcess[str], name: str) -> str:
+    """Return the output of the finished program ``name``, or raise :class:`HpcFlError` if it failed."""
     # The ranks print an invalid configuration as one line, which mpirun follows with advice on crashes.
     if process.returncode == EXIT_CONFIG:
         config_error = re.search("^ConfigError: (.*)", process.stderr, re.MULTILINE)
@@ -184,7 +165,7 @@ def resident() -> dict[str, int]:
     ``VmHWM`` is the peak, ``VmRSS`` the current total, and ``RssAnon`` private memory. ``RssFile`` and
     ``RssShmem`` count pages that other processes may share.
     """
-    return _sizes("status", ("VmHWM", "VmRSS", "RssAnon", "RssFile", "RssShmem"))
+    return read_sizes("status", ("VmHWM", "VmRSS", "RssAnon", "RssFile", "RssShmem"))
 
 
 def peak_share() -> int:
@@ -194,24 +175,16 @@ def peak_share() -> int:
     """
     memory = resident()
     shared = memory["RssFile"] + memory["RssShmem"]
-    proportional_share = sum(_sizes("smaps_rollup", ("Pss_File", "Pss_Shmem")).values())
+    proportional_share = sum(read_sizes("smaps_rollup", ("Pss_File", "Pss_Shmem")).values())
     return memory["VmHWM"] - shared + proportional_share
-
-
-def memory_share_of(pid: str) -> int:
-    """Return a process's memory in bytes, with shared pages divided among their users, or 0 if it is gone."""
-    try:
-        return _sizes(f"/proc/{pid}/smaps_rollup", ("Pss",))["Pss"]
-    except (ProcessLookupError, FileNotFoundError):
-        return 0
 
 
 def available() -> int:
     """Return the system's available memory in bytes."""
-    return _sizes("/proc/meminfo", ("MemAvailable",))["MemAvailable"]
+    return read_sizes("/proc/meminfo", ("MemAvailable",))["MemAvailable"]
 
 
-def _sizes(file: str, names: tuple[str, ...]) -> dict[str, int]:
+def read_sizes(file: str, names: tuple[str, ...]) -> dict[str, int]:
     """Parse the named entries of a /proc file, such as "VmRSS:  1234 kB", into bytes."""
     # An absolute ``file`` replaces the folder /proc/self.
     lines = (line.split() for line in (Path("/proc/self") / file).read_text().splitlines())

@@ -31,7 +31,7 @@ class GroupedCommands(TyperGroup):
                 formatter.write_dl(list(zip(padded_names, summaries, strict=True)))
 
 
-def examples(*arguments: str) -> str:
-    """Return a help epilog with one example for each string of ``hpc-fl`` arguments."""
+def examples(*arguments: str, program: str = "hpc-fl") -> str:
+    """Return a help epilog with one example for each string of arguments to ``program``."""
     # Click does not rewrap a paragraph that starts with a backspace character.
-    return "\n".join(["\b", "Examples:", *(f"  hpc-fl {line}" for line in arguments)])
+    return "\n".join(["\b", "Examples:", *(f"  {program} {line}" for line in arguments)])

@@ -1,13 +1,12 @@
 """The ``bench`` command."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import typer
 from typer.core import TyperCommand
 
-from hpc_fl.bench import BENCHMARKS
-from hpc_fl.bench.catalog import TUNE_OPTIONS, Options
+from hpc_fl.bench.catalog import INSTALLED, TUNE_OPTIONS, Options, Suite
 from hpc_fl.cli.app import app
 from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
@@ -15,13 +14,20 @@ from hpc_fl.errors import EXIT_FAILURE, ConfigError
 BENCH_SETTINGS = "The benchmark's options. With --tune: [CONFIG.yaml] [key.sub=value ...]."
 TUNE = "With collectives: measure this network and the kernels, and recommend a codec."
 
+BenchmarkName = Annotated[str, typer.Argument(help="One of the benchmarks listed below.")]
+JsonFile = Annotated[Path | None, typer.Option("--json", help="Write the records to this JSON file.")]
+Strict = Annotated[bool, typer.Option("--strict", help="Exit with 1 if a target is missed.")]
+Quick = Annotated[bool, typer.Option("--quick", help="Run a reduced version, in at most two minutes.")]
+
 
 class BenchCommand(TyperCommand):
     """Adds the list of benchmarks to the help, or the options of the benchmark that is named."""
 
+    suite: ClassVar[Suite] = INSTALLED
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # --help is handled before the arguments are parsed, so look for the name here.
-        ctx.meta["benchmark"] = next((word for word in args if word in BENCHMARKS), None)
+        ctx.meta["benchmark"] = next((word for word in args if word in self.suite.benchmarks), None)
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -29,7 +35,7 @@ class BenchCommand(TyperCommand):
         if name is None:
             super().format_help(ctx, formatter)
             return
-        benchmark = BENCHMARKS[name]
+        benchmark = self.suite.benchmarks[name]
         formatter.write_usage(f"{ctx.command_path} {name}", "[OPTIONS] [option=value ...]")
         formatter.write_paragraph()
         with formatter.indentation():
@@ -43,13 +49,15 @@ class BenchCommand(TyperCommand):
         if name == "collectives":
             _write_options(formatter, "Options with --tune", TUNE_OPTIONS)
         formatter.write_paragraph()
-        formatter.write_text("For --json, --strict and the other flags, see hpc-fl bench --help.")
+        formatter.write_text(f"For --json, --strict and the other flags, see {self.suite.command} --help.")
         formatter.write_paragraph()
-        formatter.write_text(examples(f"bench {name} {benchmark.quick}"))
+        formatter.write_text(examples(f"{name} {benchmark.quick}", program=self.suite.command))
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         with formatter.section("Benchmarks"):
-            formatter.write_dl([(name, benchmark.summary) for name, benchmark in BENCHMARKS.items()])
+            formatter.write_dl([(name, entry.summary) for name, entry in self.suite.benchmarks.items()])
+        formatter.write_paragraph()
+        formatter.write_text(self.suite.others.format(name="NAME"))
         super().format_epilog(ctx, formatter)
 
 
@@ -64,21 +72,17 @@ def _write_options(formatter: Any, heading: str, options: Options) -> None:
 
 @app.command(
     cls=BenchCommand,
-    epilog=examples("bench round --help", "bench round --quick", "bench collectives --tune -n 4"),
+    epilog=examples("bench scaling --help", "bench kernels --quick", "bench collectives --tune -n 4"),
 )
 def bench(
-    name: Annotated[str, typer.Argument(help="One of the benchmarks listed below.")],
+    name: BenchmarkName,
     settings: Annotated[
         list[str] | None, typer.Argument(metavar="[option=value ...]", help=BENCH_SETTINGS)
     ] = None,
     device: Annotated[str | None, typer.Option(help="For kernels: cpu or cuda.")] = None,
-    json_file: Annotated[
-        Path | None, typer.Option("--json", help="Write the records to this JSON file.")
-    ] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 if a target is missed.")] = False,
-    quick: Annotated[
-        bool, typer.Option("--quick", help="Run a reduced version, in at most two minutes.")
-    ] = False,
+    json_file: JsonFile = None,
+    strict: Strict = False,
+    quick: Quick = False,
     tune: Annotated[bool, typer.Option("--tune", help=TUNE)] = False,
     ranks: Annotated[
         int | None, typer.Option("-n", "--ranks", min=1, help="With --tune: start this many ranks.")

@@ -12,7 +12,7 @@ model's change that the payload did not carry:
 
 The numbers are empirical. They come from 1,000 rounds of pure averaging on the built-in graphs, with top-k
 from 0.5% and with signs (tests/unit/gossip/test_lookahead.py), and from
-``hpc-fl bench gossip where=defaults,strategies``.
+``python -m benchmarks gossip where=defaults,strategies``.
 """
 
 from collections.abc import Mapping

@@ -19,7 +19,7 @@ _EXTRAPOLATION: Final = 2.0
 _SPARSE_UPDATES: Final = {"growth": 1.05, "filling": 2.0}
 """Sparse updates can swing at a nearly constant length. On non-IID data, healthy ones double at the start."""
 
-# The rest are results of `hpc-fl bench compression`, by strategy and local optimiser. Every local optimiser
+# The rest are results of `benchmarks.compression`, by strategy and local optimiser. Every local optimiser
 # but SGD counts as Adam.
 _LOSE_WITH_QTOPK: Final = {("fedadagrad", "SGD"), ("fedadagrad", "Adam"), ("scaffold", "Adam")}
 _LOSERS: Final = {"qtopk": _LOSE_WITH_QTOPK, "onebit": _LOSE_WITH_QTOPK | {("feddyn", "SGD")}}
@@ -133,7 +133,7 @@ class FeedbackDelay:
     def accuracy_warnings(
         self, strategy: str, *, local_is_adaptive: bool, rounds: int | None = None, starts_ahead: bool = False
     ) -> Iterator[str]:
-        """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
+        """Yield a warning for the kinds of run that lose over 3 points in ``benchmarks.compression``."""
         if not self.is_long:
             return
         codec = getattr(self.codec, "name", "")  # A user's codec may have none.

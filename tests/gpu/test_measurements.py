@@ -6,7 +6,7 @@ import torch
 from matrix_cases import BASE
 
 import hpc_fl
-from hpc_fl.bench.round import SHAPES
+from benchmarks.round import SHAPES
 from hpc_fl.cluster.prediction import probe
 from hpc_fl.comm.threads.transport import solo
 

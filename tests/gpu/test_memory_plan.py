@@ -22,7 +22,7 @@ STACK = {
     "ranks": 1,
     "rounds": 3,
     "parties": 2,
-    "model": {"name": "hpc_fl.bench.split_memory:stack", "args": {"features": WIDTH}},
+    "model": {"name": "benchmarks.split_memory:stack", "args": {"features": WIDTH}},
     "data": {"samples": 8, "test_samples": 4, "shape": [WIDTH]},
     "training": {"batch_size": 4},
 }

@@ -21,7 +21,7 @@ def test_the_noise_is_that_of_the_cpu_and_raises_no_peak(parallel, tmp_path):
             ranks=1,
             rounds=3,
             parties=1,
-            model={"name": "hpc_fl.bench.split_memory:stack", "args": {"features": 32}},
+            model={"name": "benchmarks.split_memory:stack", "args": {"features": 32}},
             data={"samples": 8, "test_samples": 4, "shape": [32]},
             exchange={"codec": "onebit", "collective": "allgather", "exact": ["0.bias"]},
             evaluate={"codec_noise": measures},

@@ -1,13 +1,13 @@
-"""A short schedule of ``hpc-fl bench faults`` with every kind of fault, and the checks of processes."""
+"""A short schedule of ``benchmarks.faults`` with every kind of fault, and the checks of processes."""
 
 import sys
 
 import pytest
 
-from hpc_fl.bench.faults import campaign
-from hpc_fl.bench.faults.schedule import KINDS
-from hpc_fl.bench.faults.workloads import STORE_HOST
-from hpc_fl.bench.processes import run_on_host
+from benchmarks.faults import campaign
+from benchmarks.faults.schedule import KINDS
+from benchmarks.faults.workloads import STORE_HOST
+from benchmarks.netlab.workers import run_on_host
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
 
@@ -19,7 +19,7 @@ SILENCE = 1.5
 MISBEHAVE = """
 import os, sys, threading, time
 from pathlib import Path
-from hpc_fl.bench.faults.forks import Forks
+from benchmarks.faults.forks import Forks
 from hpc_fl.cluster.netlab.lab import NetLab
 
 def leak():

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from benchmarks.netlab.faults import Links, small_disk
 from hpc_fl.cluster.netlab import namespaces as netns
-from hpc_fl.cluster.netlab.faults import Links, small_disk
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.errors import ConfigError
 
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.root
 # Every host sends a datagram to every host. A last one, sent after the healing, ends each wait.
 REACH = """
 import json, socket, sys
-from hpc_fl.cluster.netlab.enter import enter_host
-from hpc_fl.cluster.netlab.faults import Links
+from benchmarks.netlab.enter import enter_host
+from benchmarks.netlab.faults import Links
 from hpc_fl.cluster.netlab.lab import NetLab
 lab, sockets = NetLab.attach(sys.argv[1]), {}
 for host in (1, 2, 3, 4):

@@ -1,4 +1,4 @@
-"""The jobs of ``hpc-fl bench pretrained`` on two ranks, with its tiny model."""
+"""The jobs of ``benchmarks.pretrained`` on two ranks, with its tiny model."""
 
 import json
 import math
@@ -10,8 +10,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpc_fl.bench import pretrained, run_benchmark
-from hpc_fl.bench.pretrained import job as program
+from benchmarks import SUITE, pretrained
+from benchmarks.pretrained import job as program
+from hpc_fl.bench import run_benchmark
 from hpc_fl.bench.processes import run_program
 
 pytestmark = [
@@ -26,7 +27,7 @@ def test_the_quick_benchmark_trains_alike_by_the_loop_and_by_train(tmp_path, mon
     monkeypatch.setattr(pretrained, "TIME_LIMIT", 100)
     (tmp_path / "text.txt").write_text("abcdefgh" * 500)
     options = [f"text={tmp_path / 'text.txt'}"]
-    assert run_benchmark("pretrained", options, tmp_path / "records.json", quick=True)
+    assert run_benchmark("pretrained", options, tmp_path / "records.json", quick=True, suite=SUITE)
 
     _, *records = json.loads((tmp_path / "records.json").read_text())
     against_loop = {record["case"]: record for record in records if record["yardstick"] == "loop"}

@@ -1,4 +1,4 @@
-"""The form of an entry in the catalog, and the options that several benchmarks share."""
+"""The form of a catalog and its entries, and the options that several benchmarks share."""
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeAlias
@@ -25,16 +25,29 @@ class Benchmark(NamedTuple):
     case_options: Mapping[str, Options] = {}
 
 
-SEEDS: Final = ("0,1,2", "Seeds, one run for each.")
-RANKS: Final = ("2", "MPI ranks of each run.")
+class Suite(NamedTuple):
+    """The benchmarks that one command runs.
+
+    Each is a module with a function ``run(options)`` that yields lists of records as soon as they are
+    measured, and raises :class:`ConfigError` for invalid options. A module's ``show(records)``, if it has
+    one, replaces the default printing.
+
+    Attributes:
+        command: The command, without the benchmark's name.
+        package: The package of the modules.
+        benchmarks: The descriptions, by the name of their module.
+        others: Says how to run a benchmark that is not in this suite. ``{name}`` stands for its name.
+    """
+
+    command: str
+    package: str
+    benchmarks: Mapping[str, Benchmark]
+    others: str
+
+
 HOSTS: Final = ("4", "Hosts of the virtual cluster, with one rank each.")
 RATE: Final = ("1gbit", "Link rate of the virtual cluster, in tc's notation.")
 TIMES: Final = ("5", "Timed calls of each scheme.")
 WARMUP: Final = ("8", "Untimed calls of each scheme that has an error-feedback residual.")
-CONFIG: Final = (None, "Configuration file (default: the digits example).")
 FIGURE: Final = ("", "Write a plot to this file.")
-ENCODER: Final = ("sentence-transformers/all-MiniLM-L6-v2", "A Hugging Face encoder's name, or its folder.")
-TEXT: Final = ("", "The decoder's text file (default: WordNet's definitions).")
-WORDNET: Final = ("/usr/share/wordnet", "Folder of the WordNet database (Debian's wordnet-base).")
-FASHION: Final = ("/usr/share/datasets/fashion-mnist", "Folder of Debian's dataset-fashion-mnist.")
 ROUNDS: Final = "Rounds of each run."

@@ -12,7 +12,6 @@ from torch import Tensor, distributed
 from hpc_fl.bench.collectives.floors import floor_of
 from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd, shared_store
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
-from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
 from hpc_fl.compression.specs import SIGN_BLOCK
@@ -208,15 +207,6 @@ def gloo_group(transport: Transport, *_: object) -> Iterator[Call]:
     distributed.init_process_group("gloo", store=store, rank=transport.rank, world_size=transport.size)
     yield distributed.all_reduce
     distributed.destroy_process_group()
-
-
-@contextmanager
-def gloo_nodes(transport: Transport, nodes: int) -> Iterator[None]:
-    """Open :func:`gloo_group`, whose ranks ``ddp.compress`` takes for those of ``nodes`` machines."""
-    with gloo_group(transport):
-        assert distributed.group.WORLD is not None
-        transport_on(distributed.group.WORLD, f"node {transport.rank * nodes // transport.size}")
-        yield
 
 
 @contextmanager

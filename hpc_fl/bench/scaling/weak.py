@@ -51,7 +51,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 
 def config_for(ranks: int, samples: int, codec: str) -> dict[str, Any]:
-    """Return settings with one party per rank and the CNN of ``bench round`` (1.6 million parameters)."""
+    """Return settings with one party per rank and a CNN of 1.6 million parameters."""
     return synthetic_run(
         ranks, samples * ranks, 3, 32, 32, executor="loop",
         model={"name": "cnn", "channels": [32, 64], "hidden": 128},

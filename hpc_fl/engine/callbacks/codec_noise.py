@@ -38,7 +38,7 @@ _FIRST_ROTATION: Final = 10**6
 _EARLY_ROUNDS: Final = 10
 _EARLY_LIMIT: Final = 0.5
 _FINAL_LIMIT: Final = 0.2
-"""The limits separate the ruined runs of ``hpc-fl bench panel`` from the healthy ones."""
+"""The limits separate the ruined runs of ``benchmarks.panel`` from the healthy ones."""
 _CHUNKS: Final = 16
 """The step is encoded in this many parts, whose temporaries fit into the memory of the freed gradients."""
 

@@ -13,11 +13,15 @@ from typing import Any
 
 import pytest
 import torch
+from support import jobs
+from typer.testing import CliRunner
 
-from hpc_fl.bench import BENCHMARKS, cnn, run_benchmark
-from hpc_fl.bench import prox as prox_benchmark
-from hpc_fl.bench.accuracy import run as run_accuracy
-from hpc_fl.bench.memory import config_for
+from benchmarks import SUITE, cnn
+from benchmarks import prox as prox_benchmark
+from benchmarks.__main__ import app
+from benchmarks.accuracy import run as run_accuracy
+from benchmarks.memory import config_for
+from hpc_fl.bench import BENCHMARKS, run_benchmark
 from hpc_fl.bench.record import TITLES, Record, header, interleave, print_records, write_records
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError, HpcFlError
@@ -114,20 +118,16 @@ def test_an_unknown_benchmark_or_option_is_refused() -> None:
     with pytest.raises(ConfigError, match=", ".join(BENCHMARKS)):
         run_benchmark("speed", [], None)
     with pytest.raises(ConfigError, match="key=value"):
-        run_benchmark("round", ["lr"], None)
+        run_benchmark("round", ["lr"], None, suite=SUITE)
     with pytest.raises(ConfigError, match="digits, breast_cancer"):
         next(run_accuracy({"case": "mnist"}))
     with pytest.raises(ConfigError, match="configs=FOLDER"):
         next(run_accuracy({"configs": "/nowhere"}))
 
 
-def test_a_missing_configuration_gets_the_advice_of_its_own_benchmark(monkeypatch, tmp_path) -> None:
-    monkeypatch.setattr("hpc_fl.bench.accuracy.CONFIGS", tmp_path)
-    monkeypatch.setattr("hpc_fl.bench.language.quality.CONFIG", tmp_path / "language.yaml")
-    with pytest.raises(ConfigError, match="only a checkout has the examples"):
-        run_benchmark("language", ["case=quality"], None)
+def test_a_missing_configuration_is_named() -> None:
     with pytest.raises(ConfigError, match="not found; check the path"):
-        run_benchmark("convergence", ["config=missing.yaml"], None)
+        run_benchmark("convergence", ["config=missing.yaml"], None, suite=SUITE)
 
 
 def test_memory_gives_every_rank_as_many_parties_and_samples() -> None:
@@ -138,7 +138,7 @@ def test_memory_gives_every_rank_as_many_parties_and_samples() -> None:
 
 @pytest.mark.slow
 def test_a_small_benchmark_from_end_to_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run_benchmark("round", ["shape=lr", "rounds=2", "ranks=1"], tmp_path / "round.json")
+    run_benchmark("round", ["shape=lr", "rounds=2", "ranks=1"], tmp_path / "round.json", suite=SUITE)
     first, record = json.loads((tmp_path / "round.json").read_text())
     assert first["benchmark"] == "round"
     assert record.keys() >= KEYS
@@ -150,8 +150,7 @@ def test_a_small_benchmark_from_end_to_end(tmp_path: Path, capsys: pytest.Captur
 
 SLOW = """
 import sys, time
-from hpc_fl import bench
-from hpc_fl.bench import startup
+from benchmarks import startup
 from hpc_fl.bench.record import Record
 from hpc_fl.core.telemetry.track import track
 
@@ -165,8 +164,8 @@ startup.run = run
 
 
 def test_an_interrupted_benchmark_keeps_what_was_measured(tmp_path: Path) -> None:
-    program = f"{SLOW}\nfrom hpc_fl.cli import main\nmain()"
-    command = [sys.executable, "-c", program, "bench", "startup", "--json", str(tmp_path / "records.json")]
+    program = f"{SLOW}\nfrom benchmarks.__main__ import main\nmain()"
+    command = [sys.executable, "-c", program, "startup", "--json", str(tmp_path / "records.json")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -183,7 +182,7 @@ def test_an_interrupted_benchmark_keeps_what_was_measured(tmp_path: Path) -> Non
 
 
 def test_concurrent_runs_are_compared_with_a_single_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    from hpc_fl.bench import round as bench
+    from benchmarks import round as bench
 
     seconds = iter([(1.0, 2.0), (1.5, 5.0), (2.0, 4.0)])
 
@@ -197,11 +196,46 @@ def test_concurrent_runs_are_compared_with_a_single_run(monkeypatch: pytest.Monk
     assert (plain.seconds, plain.yardstick_seconds, plain.holds) == (5.0, 2.0, None)
 
 
+def test_the_command_passes_on_its_flags(monkeypatch, tmp_path):
+    asked = []
+
+    def run(options):
+        asked.append(options)
+        yield [Record.of("slow", 2.0, "baseline", 1.0, 1.0)]
+
+    monkeypatch.setattr(prox_benchmark, "run", run)
+    file = tmp_path / "records.json"
+    assert CliRunner().invoke(app, ["prox", "mu=2", "--strict"]).exit_code == 1
+    assert CliRunner().invoke(app, ["prox", "--strict", "--quick", "--json", str(file)]).exit_code == 0
+    assert asked == [{"mu": "2"}, {"rounds": "10", "seeds": "0"}]
+    assert json.loads(file.read_text())[1]["case"] == "slow"
+
+
+def test_a_worker_in_another_folder_finds_the_benchmarks_without_pythonpath(tmp_path):
+    program = f"""
+import os
+from benchmarks import __main__, startup
+from hpc_fl.bench.processes import run_command
+
+def run(options):
+    os.chdir({str(tmp_path)!r})
+    print(run_command([{sys.executable!r}, "-c", "import benchmarks; print(benchmarks.__file__)"]))
+    return []
+
+del os.environ["PYTHONPATH"]
+startup.run = run
+__main__.main()
+"""
+    code, output = jobs.run([sys.executable, "-c", program, "startup"])
+    assert code == 0, output
+    assert str(jobs.ROOT / "benchmarks" / "__init__.py") in output
+
+
 def test_a_quick_run_checks_no_target(monkeypatch, capsys):
     monkeypatch.setattr(prox_benchmark, "run", lambda _: [[Record.of("slow", 2.0, "baseline", 1.0, 1.0)]])
-    assert run_benchmark("prox", [], None, quick=True)
+    assert run_benchmark("prox", [], None, quick=True, suite=SUITE)
     assert "FAILS" not in capsys.readouterr().out
-    assert not run_benchmark("prox", [], None)
+    assert not run_benchmark("prox", [], None, suite=SUITE)
 
 
 def test_the_cnn_is_compared_with_a_model_that_computes_the_same():

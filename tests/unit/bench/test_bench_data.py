@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from hpc_fl.bench import data
+from benchmarks import data
 from hpc_fl.comm.threads.transport import solo
 
 

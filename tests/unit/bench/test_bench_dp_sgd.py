@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpc_fl.bench import dp_sgd
+from benchmarks import dp_sgd
 from hpc_fl.errors import ConfigError
 
 

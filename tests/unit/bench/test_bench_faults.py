@@ -1,4 +1,4 @@
-"""The schedule and the checks of ``hpc-fl bench faults``. Each check is shown a run that must fail it."""
+"""The schedule and the checks of ``benchmarks.faults``. Each check is shown a run that must fail it."""
 
 from collections import Counter
 from dataclasses import replace
@@ -6,15 +6,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hpc_fl.bench import BENCHMARKS, faults
-from hpc_fl.bench.faults import checks
-from hpc_fl.bench.faults.commits import Commit
-from hpc_fl.bench.faults.forks import Usage
-from hpc_fl.bench.faults.injection import Injector
-from hpc_fl.bench.faults.recompute import Segment, recompute, segments_of
-from hpc_fl.bench.faults.schedule import ENDS_THE_RUN, KINDS, draw_schedule
-from hpc_fl.bench.faults.timeline import Timeline
-from hpc_fl.bench.faults.workloads import WORKLOADS, checked_run
+from benchmarks import BENCHMARKS, faults
+from benchmarks.faults import checks
+from benchmarks.faults.commits import Commit
+from benchmarks.faults.forks import Usage
+from benchmarks.faults.injection import Injector
+from benchmarks.faults.recompute import Segment, recompute, segments_of
+from benchmarks.faults.schedule import ENDS_THE_RUN, KINDS, draw_schedule
+from benchmarks.faults.timeline import Timeline
+from benchmarks.faults.workloads import WORKLOADS, checked_run
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 

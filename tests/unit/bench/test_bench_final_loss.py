@@ -1,17 +1,17 @@
-"""``bench final_loss`` and ``bench nodes``: their targets, input errors, and short runs."""
+"""``benchmarks.final_loss`` and ``benchmarks.nodes``: their targets, input errors, and short runs."""
 
 from dataclasses import replace
 
 import pytest
 import torch
 
-from hpc_fl.bench import final_loss, nodes
-from hpc_fl.bench.final_loss import small_tasks, stored
-from hpc_fl.bench.final_loss.job import Result, Run
-from hpc_fl.bench.final_loss.simulation import simulate_compression
-from hpc_fl.bench.final_loss.stored import StoredRuns
-from hpc_fl.bench.final_loss.tasks import TASKS
-from hpc_fl.bench.nodes.simulation import simulate
+from benchmarks import final_loss, nodes
+from benchmarks.final_loss import small_tasks, stored
+from benchmarks.final_loss.job import Result, Run
+from benchmarks.final_loss.simulation import simulate_compression
+from benchmarks.final_loss.stored import StoredRuns
+from benchmarks.final_loss.tasks import TASKS
+from benchmarks.nodes.simulation import simulate
 from hpc_fl.errors import ConfigError, DataError
 
 

@@ -1,4 +1,4 @@
-"""``bench gossip``: the records that it derives from results, and one small end-to-end run."""
+"""``benchmarks.gossip``: the records that it derives from results, and one small end-to-end run."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpc_fl.bench import gossip
-from hpc_fl.bench.accuracy import Runs
+from benchmarks import gossip
+from benchmarks.accuracy import Runs
+from benchmarks.gossip import cases, costs, defaults, digits, one_step, stragglers, table
+from benchmarks.gossip.cases import LAB, SHORT, sent
+from benchmarks.gossip.digits import CASES, CORRECTED, CORRECTED_MARGINS, PARTIES
 from hpc_fl.bench.collectives.cases import HOROVOD, LIMIT, SENDRECV
 from hpc_fl.bench.collectives.ranks import Series, Timing
 from hpc_fl.bench.collectives.records import Place, records_of
-from hpc_fl.bench.gossip import cases, costs, defaults, digits, one_step, stragglers, table
-from hpc_fl.bench.gossip.cases import LAB, SHORT, sent
-from hpc_fl.bench.gossip.digits import CASES, CORRECTED, CORRECTED_MARGINS, PARTIES
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.comm.threads.transport import run_ranks

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from laws.horovod_ranks import on_ranks
 
-from hpc_fl.bench.gossip import adam
+from benchmarks.gossip import adam
 
 COMPENSATED = "ring, compensated"
 

@@ -1,4 +1,4 @@
-"""``bench hsdp``: its targets, its input errors, and a few steps on the virtual cluster."""
+"""``benchmarks.hsdp``: its targets, its input errors, and a few steps on the virtual cluster."""
 
 import math
 from importlib.util import find_spec
@@ -6,8 +6,8 @@ from importlib.util import find_spec
 import pytest
 import torch
 
-from hpc_fl.bench import hsdp
-from hpc_fl.bench.hsdp.llama import DEFAULT, PLAIN, unigram_loss
+from benchmarks import hsdp
+from benchmarks.hsdp.llama import DEFAULT, PLAIN, unigram_loss
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.errors import ConfigError, DataError
 

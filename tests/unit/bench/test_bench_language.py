@@ -1,4 +1,4 @@
-"""``bench language``: its baseline, its resumable sweep, and the bytes and time that its ranks count."""
+"""``benchmarks.language``: its baseline, its resumable sweep, and the bytes and time that its ranks count."""
 
 from collections import Counter
 from pathlib import Path
@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from hpc_fl.bench import BENCHMARKS
-from hpc_fl.bench.accuracy import Runs
-from hpc_fl.bench.language import METHODS, computing, run
-from hpc_fl.bench.language.settings import CONFIG, decoder
-from hpc_fl.bench.language.sweep import TRIALS
+from benchmarks import BENCHMARKS
+from benchmarks.accuracy import Runs
+from benchmarks.language import METHODS, computing, run
+from benchmarks.language.settings import CONFIG, decoder
+from benchmarks.language.sweep import TRIALS
 from hpc_fl.config import load_config
 from hpc_fl.errors import ConfigError
 

@@ -6,13 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from hpc_fl.bench import BENCHMARKS, panel, run_benchmark
-from hpc_fl.bench.compression.tasks import DENSE, Run
-from hpc_fl.bench.panel import rows
-from hpc_fl.bench.panel.counts import compare_outcomes
-from hpc_fl.bench.panel.drawn_runs import NO_FEEDBACK, Method, Outcome, methods_of, train_draw
-from hpc_fl.bench.panel.draws import Draw
-from hpc_fl.bench.panel.stored import Baseline
+from benchmarks import BENCHMARKS, SUITE, panel
+from benchmarks.compression.tasks import DENSE, Run
+from benchmarks.panel import rows
+from benchmarks.panel.counts import compare_outcomes
+from benchmarks.panel.drawn_runs import NO_FEEDBACK, Method, Outcome, methods_of, train_draw
+from benchmarks.panel.draws import Draw
+from benchmarks.panel.stored import Baseline
+from hpc_fl.bench import run_benchmark
 from hpc_fl.errors import ConfigError
 
 
@@ -63,7 +64,7 @@ def test_a_row_may_have_as_many_false_warnings_as_its_baseline(tmp_path, monkeyp
         warning = [Run(80, 1.0, warns=True, warns_of_noise=True)] * false_warnings
         results = [("table, identity", quiet), ("table, onebit", warning + quiet[false_warnings:])]
         monkeypatch.setattr(rows, "in_processes", lambda *_: results)
-        return run_benchmark("panel", ["rows=table", "codecs=onebit", *options], None)
+        return run_benchmark("panel", ["rows=table", "codecs=onebit", *options], None, suite=SUITE)
 
     file = tmp_path / "scores.json"
     assert not holds(1, "baseline=", f"record={file}")
@@ -76,16 +77,16 @@ def test_a_row_may_have_as_many_false_warnings_as_its_baseline(tmp_path, monkeyp
 def test_the_panel_fails_against_a_release_that_had_half_the_loss(tmp_path):
     options = ["rows=short", "codecs=onebit", "seeds=0", "jobs=1"]
     file = tmp_path / "scores.json"
-    assert run_benchmark("panel", [*options, f"record={file}"], None)
+    assert run_benchmark("panel", [*options, f"record={file}"], None, suite=SUITE)
     stored = json.loads(file.read_text())
     stored["scores"]["short, onebit"]["0"] /= 2
     file.write_text(json.dumps(stored))
-    assert not run_benchmark("panel", [*options, f"baseline={file}"], None)
+    assert not run_benchmark("panel", [*options, f"baseline={file}"], None, suite=SUITE)
 
 
 def test_a_seed_that_the_release_lacks_is_refused_before_any_run():
     with pytest.raises(ConfigError, match="lacks the row or seed '77'"):
-        run_benchmark("panel", ["seeds=77"], None)
+        run_benchmark("panel", ["seeds=77"], None, suite=SUITE)
 
 
 def test_the_last_release_has_every_draw_and_a_third_of_them_converge():
@@ -134,7 +135,7 @@ def test_the_draws_also_train_fourbit_without_feedback():
 
 def test_the_rows_refuse_fourbit_without_feedback():
     with pytest.raises(ConfigError, match="only the draws"):
-        run_benchmark("panel", [f"codecs={NO_FEEDBACK}"], None)
+        run_benchmark("panel", [f"codecs={NO_FEEDBACK}"], None, suite=SUITE)
 
 
 def outcomes(*runs, dense_loss=0.1):
@@ -195,7 +196,7 @@ def test_each_poor_run_is_named_by_its_seed():
 )
 def test_unusable_draws_are_refused_before_any_run(draws, named):
     with pytest.raises(ConfigError, match=named):
-        run_benchmark("panel", [f"draws={draws}"], None)
+        run_benchmark("panel", [f"draws={draws}"], None, suite=SUITE)
 
 
 @pytest.mark.slow

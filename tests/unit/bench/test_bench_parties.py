@@ -1,8 +1,8 @@
-"""``bench parties``: its targets, and a round's bytes on the virtual cluster."""
+"""``benchmarks.parties``: its targets, and a round's bytes on the virtual cluster."""
 
 import pytest
 
-from hpc_fl.bench import parties
+from benchmarks import parties
 from hpc_fl.cluster.netlab import namespaces as netns
 
 pytest.importorskip("transformers")

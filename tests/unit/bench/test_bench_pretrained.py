@@ -1,4 +1,4 @@
-"""``bench pretrained``: its records, targets and input errors. tests/system runs its jobs."""
+"""``benchmarks.pretrained``: its records, targets and input errors. tests/system runs its jobs."""
 
 import json
 from contextlib import nullcontext
@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpc_fl.bench import BENCHMARKS, pretrained
-from hpc_fl.bench.pretrained import job as program
-from hpc_fl.bench.pretrained.job import TINY, Job, Measurement, folder_bytes, token_rows
+from benchmarks import BENCHMARKS, pretrained
+from benchmarks.pretrained import job as program
+from benchmarks.pretrained.job import TINY, Job, Measurement, folder_bytes, token_rows
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
 MEASURED = Measurement(2.0, [30.0, 10.0, 20.0], 1.0, 5_000_000, 3_000_000, 4.0, 1000, "gloo", [9.0, 0.5, 0.4])

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 import hpc_fl
-from hpc_fl.bench import simulators
-from hpc_fl.bench.simulators import jobs, standard
-from hpc_fl.bench.simulators.in_hpc_fl import SETTINGS
-from hpc_fl.bench.simulators.recipe import Run
+from benchmarks import simulators
+from benchmarks.simulators import jobs, standard
+from benchmarks.simulators.in_hpc_fl import SETTINGS
+from benchmarks.simulators.recipe import Run
 from hpc_fl.engine.assemble import make_dataset, make_partition
 from hpc_fl.engine.assemble.parts import make_cohort
 from hpc_fl.errors import ConfigError

@@ -1,7 +1,7 @@
-"""The targets of ``hpc-fl bench step``."""
+"""The targets of ``benchmarks.step``."""
 
-from hpc_fl.bench.step import ddp_records, overhead
-from hpc_fl.bench.step.ddp_hooks import DDP, DENSE, WRAPPERS
+from benchmarks.step import ddp_records, overhead
+from benchmarks.step.ddp_hooks import DDP, DENSE, WRAPPERS
 
 
 def test_compression_is_held_to_ddp_and_to_the_fastest_built_in_hook():

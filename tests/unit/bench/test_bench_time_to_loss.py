@@ -1,4 +1,4 @@
-"""``hpc-fl bench time_to_loss``: its data, its rules, its results folder, and training on 2 ranks."""
+"""``benchmarks.time_to_loss``: its data, its rules, its results folder, and training on 2 ranks."""
 
 import json
 import math
@@ -9,12 +9,12 @@ import pytest
 import torch
 from support import jobs
 
-from hpc_fl.bench import time_to_loss
-from hpc_fl.bench.time_to_loss import model
-from hpc_fl.bench.time_to_loss.experiment import Experiment, Timing
-from hpc_fl.bench.time_to_loss.figure import draw
-from hpc_fl.bench.time_to_loss.glosses import CLASSES, FILES, Row, Splits, read_glosses
-from hpc_fl.bench.time_to_loss.methods import (
+from benchmarks import time_to_loss
+from benchmarks.time_to_loss import model
+from benchmarks.time_to_loss.experiment import Experiment, Timing
+from benchmarks.time_to_loss.figure import draw
+from benchmarks.time_to_loss.glosses import CLASSES, FILES, Row, Splits, read_glosses
+from benchmarks.time_to_loss.methods import (
     BF16,
     DEFAULT_AND_PEERS,
     FREE,
@@ -23,7 +23,7 @@ from hpc_fl.bench.time_to_loss.methods import (
     OUR_DEFAULT,
     POWERSGD,
 )
-from hpc_fl.bench.time_to_loss.protocol import (
+from benchmarks.time_to_loss.protocol import (
     CURVES,
     DEFAULT,
     DENSE,
@@ -37,9 +37,9 @@ from hpc_fl.bench.time_to_loss.protocol import (
     crossing,
     outcome_of,
 )
-from hpc_fl.bench.time_to_loss.ranks import time_in_turns
-from hpc_fl.bench.time_to_loss.results import Link, curve_record, table
-from hpc_fl.bench.time_to_loss.workloads import WORKLOADS, FineTuning, FromScratch
+from benchmarks.time_to_loss.ranks import time_in_turns
+from benchmarks.time_to_loss.results import Link, curve_record, table
+from benchmarks.time_to_loss.workloads import WORKLOADS, FineTuning, FromScratch
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
 SIZES = {"steps": 2, "batch": 4, "tokens": 4, "tuning": 7, "held_out": 9}

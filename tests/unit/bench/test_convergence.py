@@ -8,8 +8,8 @@ import torch
 import yaml
 from support.grids import full_only
 
-from hpc_fl.bench.convergence import CASES
-from hpc_fl.bench.convergence import run as run_convergence
+from benchmarks.convergence import CASES
+from benchmarks.convergence import run as run_convergence
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl

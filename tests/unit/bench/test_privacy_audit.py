@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpc_fl.bench.privacy_audit import CASES, audit, lower_bound
+from benchmarks.privacy_audit import CASES, audit, lower_bound
 from hpc_fl.config import options
 from hpc_fl.config.modes import DECLARATIONS, Mode
 

@@ -1,4 +1,4 @@
-"""Train a tiny random encoder with every method of ``bench time_to_loss``, on 2 ranks.
+"""Train a tiny random encoder with every method of ``benchmarks.time_to_loss``, on 2 ranks.
 
 The arguments are a folder that holds the data, and the task as JSON. Rank 0 writes ``found.json`` there.
 """
@@ -13,13 +13,13 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import BertConfig, BertModel
 
+from benchmarks.time_to_loss import ranks
+from benchmarks.time_to_loss.experiment import Experiment
+from benchmarks.time_to_loss.methods import FREE, METHODS
+from benchmarks.time_to_loss.protocol import CURVES, DENSE, Setting, Task
+from benchmarks.time_to_loss.workloads import FineTuning
 from hpc_fl.bench.collectives.cases import HOROVOD, gloo_group, installed
 from hpc_fl.bench.processes import worker
-from hpc_fl.bench.time_to_loss import ranks
-from hpc_fl.bench.time_to_loss.experiment import Experiment
-from hpc_fl.bench.time_to_loss.methods import FREE, METHODS
-from hpc_fl.bench.time_to_loss.protocol import CURVES, DENSE, Setting, Task
-from hpc_fl.bench.time_to_loss.workloads import FineTuning
 
 
 def write_model(folder):

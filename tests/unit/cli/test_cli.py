@@ -171,6 +171,7 @@ def test_a_run_is_not_resumed_with_the_default_configuration(tmp_path: Path) -> 
 
 
 def test_an_unknown_benchmark_is_named(tmp_path: Path) -> None:
-    done = hpc_fl("bench", "speed", cwd=tmp_path)
+    done = hpc_fl("bench", "round", cwd=tmp_path)
     assert done.returncode == 2
-    assert "round" in done.stderr
+    assert "kernels" in done.stderr
+    assert "python -m benchmarks round" in done.stderr

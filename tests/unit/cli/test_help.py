@@ -10,32 +10,31 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from hpc_fl.bench import (
-    BENCHMARKS,
-    BenchmarkOptions,
-    accuracy,
-    dp_sgd,
-    language,
-    pace,
-    parallel,
-    robust,
-    step,
-    strategies,
-)
+import benchmarks.__main__
+from benchmarks import SUITE, accuracy, dp_sgd, language, pace, parallel, robust, step, strategies
+from benchmarks.gossip import digits
+from benchmarks.gossip.cases import LAB
+from benchmarks.round import SHAPES
+from hpc_fl.bench.catalog import INSTALLED
 from hpc_fl.bench.collectives.cases import CASES as SCHEMES
-from hpc_fl.bench.gossip import digits
-from hpc_fl.bench.gossip.cases import LAB
-from hpc_fl.bench.round import SHAPES
 from hpc_fl.cli import app
 from hpc_fl.cli.help import GROUPS
 
 GROUP = typer.main.get_command(app)
+SUITE_OF = {name: suite for suite in (INSTALLED, SUITE) for name in suite.benchmarks}
+BENCHMARKS = {**INSTALLED.benchmarks, **SUITE.benchmarks}
 
 
-def help_of(*words):
-    result = CliRunner().invoke(app, [*words, "--help"], terminal_width=80)
+def help_of(*words, program=app):
+    result = CliRunner().invoke(program, [*words, "--help"], terminal_width=80)
     assert result.exit_code == 0, result.output
     return result.output
+
+
+def benchmark_help(suite, *words):
+    if suite is INSTALLED:
+        return help_of("bench", *words)
+    return help_of(*words, program=benchmarks.__main__.app)
 
 
 def test_every_command_is_in_one_group_and_train_is_first():
@@ -65,14 +64,16 @@ def test_command_explains_every_parameter_and_has_valid_examples(name):
 
 
 def test_bench_help_lists_every_benchmark_with_its_summary():
-    text = " ".join(help_of("bench").split())
-    assert all(f"{name} {benchmark.summary}" in text for name, benchmark in BENCHMARKS.items())
+    for suite, other in ((INSTALLED, SUITE), (SUITE, INSTALLED)):
+        text = " ".join(benchmark_help(suite).split())
+        assert all(f"{name} {benchmark.summary}" in text for name, benchmark in suite.benchmarks.items())
+        assert f"{other.command} NAME" in text
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
 def test_benchmark_help_shows_its_options_with_meanings_and_defaults(name):
     benchmark = BENCHMARKS[name]
-    text = "".join(help_of("bench", name).split())
+    text = "".join(benchmark_help(SUITE_OF[name], name).split())
     keys = set()
     for options in (benchmark.options, *benchmark.case_options.values()):
         keys |= options.keys()
@@ -86,10 +87,12 @@ def test_benchmark_parses_the_declared_defaults(name, monkeypatch):
     class ParsedError(Exception):
         pass
 
-    def parse(*arguments, **computed):
-        raise ParsedError(BenchmarkOptions(*arguments, **computed))
+    module = import_module(f"{SUITE_OF[name].package}.{name}")
+    options_type = module.BenchmarkOptions
 
-    module = import_module(f"hpc_fl.bench.{name}")
+    def parse(*arguments, **computed):
+        raise ParsedError(options_type(*arguments, **computed))
+
     monkeypatch.setattr(module, "BenchmarkOptions", parse)
     with pytest.raises(ParsedError) as caught:
         next(module.run({}))
@@ -124,8 +127,9 @@ def test_default_names_every_case_that_the_benchmark_has(name, key, cases):
 
 def test_benchmark_help_imports_no_benchmark():
     program = (
-        "import sys; from hpc_fl.cli import app; app(['bench', 'round', '--help'], standalone_mode=False); "
-        "assert not {'torch', 'numpy', 'rich', 'hpc_fl.bench.round'} & set(sys.modules)"
+        "import sys; from hpc_fl.cli import app; app(['bench', 'kernels', '--help'], standalone_mode=False); "
+        "from benchmarks.__main__ import app; app(['round', '--help'], standalone_mode=False); "
+        "assert not {'torch', 'numpy', 'rich', 'hpc_fl.bench.kernels', 'benchmarks.round'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], timeout=60, check=True, capture_output=True)
 

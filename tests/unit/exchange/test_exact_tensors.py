@@ -8,7 +8,7 @@ from laws.training_laws import config
 from torch import nn
 
 import hpc_fl
-from hpc_fl.bench.compression.tasks import Case, final_score
+from benchmarks.compression.tasks import Case, final_score
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import hpc_fl
-from hpc_fl.bench.gossip.strategies import records_of
+from benchmarks.gossip.strategies import records_of
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import QSGD, Identity, OneBit, TopK
 from hpc_fl.core.flat import FlatModel

@@ -18,7 +18,9 @@ import pytest
 import typer
 import yaml
 
+import benchmarks.__main__
 import hpc_fl
+from hpc_fl import bench
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
 from hpc_fl.engine.rundir import _CHANGEABLE_ON_RESUME
@@ -32,6 +34,7 @@ QUIET: Final = {"progress": False, "tensorboard": False, "report": False}
 _FENCE: Final = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _LINK: Final = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 _COMMAND: Final = re.compile(r"(?:^|[\s/])hpc-fl\s+(.*)$")
+_BENCHMARK: Final = re.compile(r"python -m benchmarks\s+(.*)$")
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=IDS)
 
@@ -41,12 +44,12 @@ def blocks(page: Path, *languages: str) -> list[str]:
     return [text for language, text in _FENCE.findall(page.read_text()) if language in languages]
 
 
-def commands(page: Path) -> Iterator[list[str]]:
-    """The words behind ``hpc-fl`` on each command line of a page's fenced blocks."""
+def commands(page: Path, program: re.Pattern[str] = _COMMAND) -> Iterator[list[str]]:
+    """The words behind the program on each command line of a page's fenced blocks."""
     for block in blocks(page, "", "sh", "bash"):
         # mpirun's application contexts stand behind colons.
         for line in block.replace("\\\n", " ").replace(" : ", "\n").splitlines():
-            found = _COMMAND.search(line.split(" #")[0].strip())
+            found = program.search(line.split(" #")[0].strip())
             if found:
                 yield shlex.split(found[1])
 
@@ -152,6 +155,21 @@ def test_command_lines_are_understood(page: Path) -> None:
         files = [ROOT / word for word in context.params.get("settings") or [] if "=" not in word]
         if name != "bench" and all(file.exists() for file in files):
             load_config(next(iter(files), None), settings)
+
+
+def test_each_benchmark_is_run_by_the_command_that_has_it() -> None:
+    command: Any = typer.main.get_command(benchmarks.__main__.app)
+    lines = [words for page in PAGES for words in commands(page, _BENCHMARK)]
+    assert lines
+    for words in lines:
+        given = command.make_context("benchmarks", words).params
+        keys = {setting.partition("=")[0] for setting in given["settings"] or []}
+        assert keys <= benchmarks.BENCHMARKS[given["name"]].options.keys(), given
+
+    # The commands in prose count too, except in the notes on earlier releases.
+    text = " ".join(page.read_text() for page in PAGES if page.stem not in ("CHANGELOG", "older-releases"))
+    assert set(re.findall(r"hpc-fl bench\s+([a-z_]+)", text)) <= bench.BENCHMARKS.keys()
+    assert set(re.findall(r"python -m benchmarks\s+([a-z_]+)", text)) <= benchmarks.BENCHMARKS.keys()
 
 
 @each_page

@@ -36,7 +36,8 @@ def problems(node):
 def test_no_docstring_is_garbled_or_stray():
     found = [
         f"{path.relative_to(ROOT)}:{line}: {fault}"
-        for path in sorted((ROOT / "hpc_fl").rglob("*.py"))
+        for package in ("hpc_fl", "benchmarks")
+        for path in sorted((ROOT / package).rglob("*.py"))
         for line, fault in problems(ast.parse(path.read_bytes()))
     ]
     assert not found, "\n".join(found)

@@ -10,7 +10,6 @@ from support.silence import only_expected_warnings
 
 # This list may only shrink. Answer a new case with an argument, a clear error or a sentence in the manual.
 ALLOWED = """
-bench/simulators/in_pfl.py
 cluster/checks/report.py
 comm/exits.py
 comm/gate/gate.py
@@ -85,6 +84,8 @@ def test_exactly_the_listed_files_guess():
     package = jobs.ROOT / "hpc_fl"
     found = {str(file.relative_to(package)) for file in package.rglob("*.py") if guesses(file.read_text())}
     assert found == set(ALLOWED.split())
+    in_benchmarks = [file for file in (jobs.ROOT / "benchmarks").rglob("*.py") if guesses(file.read_text())]
+    assert in_benchmarks == [jobs.ROOT / "benchmarks" / "simulators" / "in_pfl.py"]
 
 
 @pytest.mark.parametrize(

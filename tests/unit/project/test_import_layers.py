@@ -36,6 +36,7 @@ NEVER: Final = {("compression", "comm"): "codecs know nothing of ranks"}
 ADD_ONS: Final = {"sites": {"cli", "released"}, "tables": {"cli", "released", "sites"}}
 """The units that may import each add-on. The engine has only the loader in engine/addons."""
 IMPORTABLE_BY_ALL: Final = "errors"
+NOT_INSTALLED: Final = "benchmarks"
 
 
 def breaches(package: Path) -> list[str]:
@@ -59,7 +60,7 @@ def _why_not(source: str, target: str) -> str:
     if target in (source, IMPORTABLE_BY_ALL):
         return ""
     if target not in LAYER_OF:
-        return "it has no layer"
+        return "it is not in the wheel" if target == NOT_INSTALLED else "it has no layer"
     if source not in LAYER_OF:
         return ""  # reported once, as a unit without a layer
     if source not in ADD_ONS.get(target, {source}):
@@ -72,12 +73,14 @@ def _why_not(source: str, target: str) -> str:
 
 
 def _targets(path: Path, package: Path, units: set[str]) -> Iterator[tuple[int, str]]:
-    """Yield (line, unit) for every import of the package in the file at `path`."""
+    """Yield (line, unit) for every import of the package or the benchmarks in the file at `path`."""
     parts = list(path.relative_to(package.parent).parent.parts)
     for node in ast.walk(ast.parse(path.read_text(), filename=str(path))):
         for name in _imported(node, parts):
             top, _, rest = name.partition(".")
-            if top == package.name:
+            if top == NOT_INSTALLED:
+                yield getattr(node, "lineno", 0), top
+            elif top == package.name:
                 unit = rest.partition(".")[0]
                 # `from hpc_fl import x`: x is a unit, or else a name that hpc_fl/__init__.py defines.
                 yield getattr(node, "lineno", 0), unit if unit in units | LAYER_OF.keys() else "__init__"
@@ -132,7 +135,8 @@ def test_the_architectures_diagram_shows_the_enforced_layers() -> None:
 
 def test_modules_have_no_import_cycle() -> None:
     """Also not inside functions or under TYPE_CHECKING: a file can be read after those that it imports."""
-    files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in PACKAGE.rglob("*.py")}
+    paths = [*PACKAGE.rglob("*.py"), *(PACKAGE.parent / NOT_INSTALLED).rglob("*.py")]
+    files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in paths}
     modules = {".".join(name.parts): path for name, path in files.items() if name.stem != "__init__"}
     imports = {
         module: {
@@ -187,6 +191,7 @@ UNITS = {
         pytest.param("config.py", "import hpc_fl.optimizers", id="file to file, same layer"),
         pytest.param("engine.py", "import hpc_fl.tables.text", id="an add-on in a lower layer"),
         pytest.param("bench.py", "import hpc_fl.sites.policy", id="an add-on, from above"),
+        pytest.param("cli.py", "from benchmarks.round import run", id="the checkout's benchmarks"),
         pytest.param("errors.py", "import hpc_fl.core", id="errors imports"),
         pytest.param("compression/topk.py", "from hpc_fl.comm import mpi", id="compression imports comm"),
     ],

@@ -1,5 +1,6 @@
-"""The wheel is built without a warning, and has the package's files and the kernels' sources."""
+"""The wheel is built without a warning, has exactly the package's files, and works without a checkout."""
 
+import json
 import shutil
 import sys
 import zipfile
@@ -7,28 +8,76 @@ import zipfile
 import pytest
 from support import jobs
 
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.compression.backends.library import find_library
+
+pytestmark = pytest.mark.slow
+
 BUILD_WHEEL = "from setuptools import build_meta; build_meta.build_wheel('dist')"
+REDUCED = {
+    "kernels": ["n=2000", "times=1", "peers=0", "only=onebit"],
+    "collectives": ["n=1000", "times=1", "warmup=1", "peers=0", "schemes=dense"],
+    "scaling": ["parties=100", "cohort=10", "rounds=2"],
+    "predict": ["points=2:1gbit"],
+}
+"""The options that make each benchmark cheaper than --quick alone."""
 
 
 def files_under(folder):
     return {path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.slow
-def test_the_wheel_is_built_without_a_warning_and_has_every_file(tmp_path):
+@pytest.fixture(scope="module")
+def built(tmp_path_factory):
+    """A copy of the sources, its wheel, and the output of the build."""
+    sources = tmp_path_factory.mktemp("sources")
     built_files = shutil.ignore_patterns("__pycache__", "*.so")
-    for folder in ("hpc_fl", "kernels"):
-        shutil.copytree(jobs.ROOT / folder, tmp_path / folder, ignore=built_files)
+    for folder in ("hpc_fl", "kernels", "benchmarks"):
+        shutil.copytree(jobs.ROOT / folder, sources / folder, ignore=built_files)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(jobs.ROOT / name, tmp_path)
-    expected = {f"hpc_fl/{name}" for name in files_under(tmp_path / "hpc_fl")}
-    expected |= {f"hpc_fl/_kernels/{name}" for name in files_under(tmp_path / "kernels") - {"README.md"}}
+        shutil.copy(jobs.ROOT / name, sources)
 
     # The extension is optional, so a compiler that fails at once saves the time of the compilation.
-    code, output = jobs.run([sys.executable, "-c", BUILD_WHEEL], tmp_path, CC="false", CXX="false")
-
+    code, output = jobs.run([sys.executable, "-c", BUILD_WHEEL], sources, CC="false", CXX="false")
     assert code == 0, output
+    (wheel,) = (sources / "dist").iterdir()
+    return sources, wheel, output
+
+
+def test_the_wheel_is_built_without_a_warning_and_has_every_file(built):
+    sources, wheel, output = built
+    expected = {f"hpc_fl/{name}" for name in files_under(sources / "hpc_fl")}
+    expected |= {f"hpc_fl/_kernels/{name}" for name in files_under(sources / "kernels") - {"README.md"}}
+
     assert [line for line in output.splitlines() if "Warning:" in line] == []
-    (wheel,) = (tmp_path / "dist").iterdir()
     with zipfile.ZipFile(wheel) as archive:
-        assert {name for name in archive.namelist() if name.startswith("hpc_fl/")} == expected
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+
+
+@pytest.mark.root
+def test_the_installed_wheel_trains_and_runs_its_benchmarks(built, tmp_path, need):
+    reason = netns.unavailable_reason("50mbit")  # The benchmark predict runs on the virtual cluster.
+    need(not reason, reason)
+    _, wheel, _ = built
+    installed = tmp_path / "installed"
+    empty = tmp_path / "empty"
+    empty.mkdir()
+
+    def run(*command):
+        # The checkout, which jobs.run puts on PYTHONPATH, must not be found.
+        code, output = jobs.run(["env", f"PYTHONPATH={installed}", sys.executable, *command], empty)
+        assert code == 0, output
+        return output
+
+    run("-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", f"--target={installed}", wheel)
+    shutil.copy(find_library(), installed / "hpc_fl" / "_kernels")  # in place of the compilation
+    assert str(installed) in run("-c", "import hpc_fl; print(hpc_fl.__file__)")
+
+    program = installed / "bin" / "hpc-fl"
+    run(program, "train", "data=digits", "parties=2", "rounds=2", "exchange.codec=fourbit")
+    assert list(empty.glob("runs/*/report.html"))
+    for name, options in REDUCED.items():
+        run(program, "bench", name, "--quick", *options, "--json", f"{name}.json")
+        header, *records = json.loads((empty / f"{name}.json").read_text())
+        assert header["benchmark"] == name
+        assert records

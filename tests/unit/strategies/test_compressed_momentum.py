@@ -10,8 +10,8 @@ from laws.interfaces import INTERFACES, linear, unequal_features
 from laws.training_laws import config, params_of, run
 
 import hpc_fl
-from hpc_fl.bench.compression import compare, compare_with_unrotated
-from hpc_fl.bench.compression.tasks import TASKS, Case, score_and_alarm
+from benchmarks.compression import compare, compare_with_unrotated
+from benchmarks.compression.tasks import TASKS, Case, score_and_alarm
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
 from hpc_fl.strategies.momentum import momentum_step

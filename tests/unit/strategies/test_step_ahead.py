@@ -9,7 +9,7 @@ from laws.interfaces import linear
 from laws.training_laws import QUIET, config, params_of, run
 
 import hpc_fl
-from hpc_fl.bench.compression.tasks import Case, final_score
+from benchmarks.compression.tasks import Case, final_score
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK, decode

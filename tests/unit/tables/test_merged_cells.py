@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import hpc_fl
-from hpc_fl.bench.tables_writers import sheet_xml, write_workbook
+from benchmarks.tables_writers import sheet_xml, write_workbook
 from hpc_fl.tables.readers.workbook import read_sheet
 
 ROWS = [

@@ -10,7 +10,7 @@ import pytest
 from numpy.testing import assert_array_equal
 from pyarrow import parquet
 
-from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook
+from benchmarks.tables_writers import sheet_xml, write_table, write_workbook
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers import ReadOptions, read_numbers
 from hpc_fl.tables.readers.raw import KnownType

@@ -9,7 +9,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 from pyarrow import parquet
 
-from hpc_fl.bench.tables_writers import write_table
+from benchmarks.tables_writers import write_table
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers import read_numbers
 from hpc_fl.tables.readers.type_inference import parse_cell

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from hpc_fl.bench.tables_writers import write_table
+from benchmarks.tables_writers import write_table
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers import ReadOptions, read_numbers
 from hpc_fl.tables.readers.raw import KnownType

@@ -11,8 +11,8 @@ import pytest
 from pyarrow import parquet
 from support.memory_cap import outcomes_under_memory_cap
 
+from benchmarks.tables_writers import sheet_xml, write_table, write_workbook
 from hpc_fl import data
-from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook
 from hpc_fl.core import memory_limit
 from hpc_fl.data import names
 from hpc_fl.tables.readers import ReadOptions, selection

@@ -10,7 +10,7 @@ import pytest
 from laws.training_laws import config
 from typer.testing import CliRunner
 
-from hpc_fl.bench.tables_writers import sheet_xml, write_workbook
+from benchmarks.tables_writers import sheet_xml, write_workbook
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport

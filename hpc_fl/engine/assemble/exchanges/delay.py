@@ -74,7 +74,7 @@ def compensation_options(
 
 
 def accuracy_warnings(config: Config, ranks: int, *, starts_ahead: bool = False) -> Iterator[str]:
-    """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
+    """Yield a warning for the kinds of run that lose over 3 points in ``benchmarks.compression``."""
     delay = delay_of(config, ranks)
     if not delay.is_long:
         return

@@ -1,0 +1,1 @@
+"""What only these benchmarks need of the virtual cluster, :mod:`hpc_fl.cluster.netlab`."""
