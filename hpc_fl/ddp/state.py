@@ -18,6 +18,7 @@ from hpc_fl.ddp.optimizers import CORRECTABLE, CORRECTED, UNCORRECTED, Optimizer
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.upgrade import upgrade_guards, upgrade_method
 
 
 class CompressionState:
@@ -187,13 +188,13 @@ class CompressionState:
             # Under another codec, the state has no method to keep.
             status = (saved.method or UNCORRECTED) if saved.codec == job.codec else CORRECTABLE
             hook.codec_corrections.reset(status if status in (CORRECTED, UNCORRECTED) else CORRECTABLE)
-        hook.load(part)
+        hook.load(replace(part, shared=upgrade_guards(part.shared)))
 
     def _method_for(self, saved: Checkpoint) -> tuple[Method | None, list[Optimizer]]:
         """Return the method that continues ``saved`` and the optimisers that it corrects, or no change."""
         if self._ratio is None:
             return None, []
-        method = Method.resumed(saved.method or saved.codec, self._ratio)
+        method = Method.resumed(upgrade_method(saved.method or saved.codec, self._ratio), self._ratio)
         # If the state has this method's codec but with evenly spaced levels, the script named that codec.
         if saved.codec == repr(method.evenly_spaced().codec) != repr(method.codec):
             method = replace(method.evenly_spaced(), follows_optimizer=False)

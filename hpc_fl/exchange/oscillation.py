@@ -48,7 +48,6 @@ _CPU_CHUNK: Final = 64 * _SKETCH
 _STATE: Final = "oscillation"
 _NUMBERS: Final = 11
 """A state has these before its sums. torch.distributed.checkpoint loads it only into one of equal length."""
-_FORMAT_7_NUMBERS: Final = 5
 
 
 class OscillationGuard:
@@ -155,35 +154,20 @@ class OscillationGuard:
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
         numbers = [self._rounds, self.alarms, self._average, self._calmest, self._harmless, self._path]
-        # Format 8 has its damping in the same place, and never a zero in place 6.
+        # The zero in place 6 tells this layout from earlier ones.
         numbers += [0, self._waited, self.damping, self._local_lr, 0]
         return {_STATE: torch.from_numpy(np.concatenate([numbers, self._sums.ravel()]))}
 
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. Without one, the guard starts again."""
-        stored = _upgraded(state[_STATE].tolist() if _STATE in state else [0.0] * _FORMAT_7_NUMBERS)
+        stored = state[_STATE].tolist() if _STATE in state else [0.0] * (_NUMBERS + 3 * _SKETCH)
         self._rounds = int(stored[0])
         self.alarms = int(stored[1])
-        self.damping = stored[8]
+        self.damping = stored[8] if _STATE in state else 1.0
         self._average, self._calmest, self._harmless, self._path = stored[2:6]
         self._waited = int(stored[7])
         self._local_lr = stored[9]
         self._sums = np.reshape(stored[_NUMBERS:], (3, _SKETCH))
-
-
-def _upgraded(stored: list[float]) -> list[float]:
-    """Return a state in today's layout. One of format 7 or 8 keeps its damping, and any sums."""
-    is_format_7 = len(stored) == _FORMAT_7_NUMBERS
-    if not (is_format_7 or stored[6]):  # Today's layout has a zero in place 6, and format 8 never does.
-        return stored
-
-    was_damped = stored[1] >= 3  # Those guards acted after three long aggregates in a row.
-    damping = 1.0
-    if was_damped:
-        damping = RESIDUAL_DAMPING if is_format_7 else stored[8]
-    sums = stored[_NUMBERS:] or [0.0] * (3 * _SKETCH)
-    # The first aggregates are unknown, so only twice the latest length counts as growth.
-    return [0, was_damped, 0, 0, 2 * stored[2], 0, 0, 0, damping, 0, 0, *sums]
 
 
 def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:

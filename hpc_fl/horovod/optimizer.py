@@ -23,6 +23,7 @@ from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
 from hpc_fl.optimizers.buckets.bucket import layout_of
 from hpc_fl.optimizers.delay_compensation import is_supported, require_supported
 from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.upgrade import upgrade_guards, upgrade_method
 from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 
@@ -192,6 +193,7 @@ class _Distributed(Optimizer):
             compression = replace(compression, corrected=was_corrected and is_supported(self._given))
 
         saved = SavedResiduals.from_dict(state, job, parameters_of(self))
+        saved = replace(saved, tensors=upgrade_guards(saved.tensors))
         self._wrapper_args = compression, *self._wrapper_args[1:]
         if self._gradients is not None:
             self._gradients.load(saved, compression)
@@ -199,7 +201,7 @@ class _Distributed(Optimizer):
 
     def _resumed(self, compression: Compensated, saved: str) -> Compensated:
         """Return the compression that continues a state of the compression ``saved``."""
-        method = Method.resumed(saved, compression.ratio)
+        method = Method.resumed(upgrade_method(saved, compression.ratio), compression.ratio)
         if method.corrects and not is_supported(self._given):
             method = Method.within(compression.ratio)
         return compression.using(method.for_optimizer(self._given))

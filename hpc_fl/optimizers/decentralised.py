@@ -20,6 +20,7 @@ from hpc_fl.gossip.training import FEW_STEPS, keeps_state, momentum_lasts
 from hpc_fl.optimizers.local import LocalOptimizer
 from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.optimizers.saved_state import absence_faults, require_intact, tensor_faults
+from hpc_fl.optimizers.upgrade import upgrade_mixers
 from hpc_fl.strategies import DPSGD, Decentralised
 
 _CHOCO_STATE: Final = ("public", "pull")
@@ -154,17 +155,19 @@ class DecentralisedOptimizer(LocalOptimizer):
         """
         neighbours = self._neighbours
         counts = torch.empty(3, dtype=torch.float64)
+        require_intact(type(self).__name__, tensor_faults(state))
+        if self.consensus_step is None:
+            state = upgrade_mixers(state, neighbours.run, self.every)
         require_intact(type(self).__name__, self._faults(state))
         neighbours.wait()
         self._fill({_COUNTS: counts, **neighbours.tensors()}, state)
         steps, neighbours.rate, sound = counts.tolist()
         self.steps = int(steps)
         neighbours.sound = bool(sound)
-        neighbours.restore(state, self.every)
+        neighbours.restore(state)
 
     def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
-        yield from tensor_faults(state)
-        yield from absence_faults(state, self._neighbours.required_entries(state, self.every))
+        yield from absence_faults(state, self._neighbours.required_entries(state))
         for name, entry in state.items():
             # A mixer's entry is named PREFIX.TENSOR. CHOCO's two tensors must come together.
             mixer, _, last = name.rpartition(".")

@@ -108,19 +108,15 @@ class DelayCompensation:
     Args:
         lookahead: The steps by which the weights are extrapolated.
         parameters: The parameters whose gradients are compressed, or None for all.
-        nesterov: Whether to correct SGD with Nesterov's momentum too.
 
     Attributes:
         due: Set this after an exchange. The next step is then corrected, once.
         halvings: How often the correction is halved, because it has overshot.
     """
 
-    def __init__(
-        self, lookahead: float, parameters: Container[Tensor] | None = None, *, nesterov: bool = True
-    ) -> None:
+    def __init__(self, lookahead: float, parameters: Container[Tensor] | None = None) -> None:
         self._extrapolation = lookahead
         self._parameters = parameters
-        self._nesterov = nesterov
         self.due = False
         self.halvings = 0
         self._counted: dict[int, tuple[list[Tensor], list[float]]] = {}
@@ -129,7 +125,7 @@ class DelayCompensation:
     @classmethod
     def of(cls, method: Method, parameters: Container[Tensor] | None = None) -> Self:
         """Return the hook for a method that corrects steps."""
-        return cls(method.lookahead, parameters, nesterov=not method.as_released)
+        return cls(method.lookahead, parameters)
 
     def attach(self, optimizer: Optimizer) -> RemovableHandle:
         """Run before the optimiser's other post-step hooks, which may mask, clamp or average the weights."""
@@ -160,7 +156,7 @@ class DelayCompensation:
             momentum = float(group["betas"][0] if is_adam else group["momentum"])
             # With Nesterov's momentum, the share 1 - momentum of the step follows the gradient already.
             room = _MOST_SHARE - (1 - momentum if group.get("nesterov") else 0.0)
-            if not 0 < momentum < 1 or room <= 0 or (group.get("nesterov") and not self._nesterov):
+            if not 0 < momentum < 1 or room <= 0:
                 continue
 
             compressed = filter(self._is_compressed, group["params"])

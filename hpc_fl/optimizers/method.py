@@ -1,7 +1,6 @@
 """The choice of a gradient compression method from the share of the bytes that may be sent."""
 
 import json
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate
@@ -25,7 +24,7 @@ _BLOCKS: Final = (32, 64, 128)
 _CHUNKS: Final = (512, 1024)
 """The longer chunks cost more loss, and serve only where the shorter ones would keep too few elements."""
 _LEAST_KEEP: Final = 16
-_CHUNKS_SHARE: Final = 0.95
+CHUNKS_SHARE: Final = 0.95
 """The most that chunks take of the bytes. The rest is for the smallest tensors."""
 _WHOLE_BLOCKS: Final = 1024
 """A number of elements that all these codecs send without padding."""
@@ -40,8 +39,6 @@ class Method:
         decay: The factor by which the error-feedback residual shrinks in each step.
         lookahead: The steps by which the weights are extrapolated, or 0.
         small_share: The share of all elements that may bypass the codec, in whole tensors of bf16.
-        as_released: Whether to continue a state of an earlier release with that release's arithmetic. Each
-            rank then damps by its own gradient's norm, and Nesterov's momentum is not corrected.
         follows_optimizer: Whether :meth:`for_optimizer` may still change the rounding.
     """
 
@@ -49,7 +46,6 @@ class Method:
     decay: float = 1.0
     lookahead: float = 0.0
     small_share: float = 0.0
-    as_released: bool = False
     follows_optimizer: bool = field(default=False, repr=False, compare=False)
 
     @property
@@ -72,7 +68,7 @@ class Method:
                 f"ratio: got {ratio!r}, expected the share of the uncompressed bytes to send, from "
                 f"{LEAST_RATIO} to 1. To send less, use hpc_fl.optimizers.DiLoCo."
             )
-        codec = next(candidate for candidate in _codecs() if _fits(candidate, ratio))
+        codec = next(candidate for candidate in method_codecs() if _fits(candidate, ratio))
         return replace(cls._of(codec, _room_beside(codec, ratio)), follows_optimizer=codec.adapts_levels)
 
     def for_optimizer(self, given: object) -> Self:
@@ -94,24 +90,18 @@ class Method:
         """Return the method of a saved state if it fits ``ratio``, and otherwise the best one that does.
 
         Args:
-            saved: A result of :meth:`saved`, or the text that an earlier release saved.
+            saved: A result of :meth:`saved`.
             ratio: The largest share of the bytes of float32 gradients.
 
         Raises:
             CheckpointError: If the fields are damaged.
         """
-        method = cls.within(ratio)
-        codec, small_share, as_released = _read_fields(saved) if saved.startswith("{") else _read_repr(saved)
+        best = cls.within(ratio)
+        codec, small_share, follows_optimizer = _read_fields(saved)
         if codec is None or not _fits(codec, ratio):
-            return method
-
-        if small_share is not None:
-            method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
-        elif codec != method.codec:  # The smallest tensors get the least that they can have had.
-            # The codec took at most _CHUNKS_SHARE of the bits. The rest went to elements of 16 bits.
-            method = cls._of(codec, _bits_of(codec) * (1 / _CHUNKS_SHARE - 1) / 16)
-        follows = saved.startswith("{") and bool(json.loads(saved).get("follows_optimizer"))
-        return replace(method, as_released=method.corrects and as_released, follows_optimizer=follows)
+            return best
+        method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
+        return replace(method, follows_optimizer=follows_optimizer)
 
     @classmethod
     def _of(cls, codec: Codec, small_share: float) -> Self:
@@ -122,7 +112,7 @@ class Method:
         return cls(codec, lookahead=SIGN_LOOKAHEAD) if codec.coarse else cls(codec)
 
     def evenly_spaced(self) -> Self:
-        """Return this method with nearest in place of adaptive rounding, as earlier releases chose it."""
+        """Return this method with nearest in place of adaptive rounding."""
         codec = self.codec
         return replace(self, codec=replace(codec, rounding="nearest")) if isinstance(codec, QSGD) else self
 
@@ -157,30 +147,25 @@ def rounding_for(optimizer: object) -> Literal["nearest", "adaptive"]:
     return "nearest" if all(isinstance(base, SGD) for base in base_optimizers(optimizer)) else "adaptive"
 
 
-def _read_fields(saved: str) -> tuple[Codec | None, float | None, bool]:
-    """Parse :meth:`Method.saved` into the codec (None if unknown), ``small_share`` and ``as_released``."""
+def _read_fields(saved: str) -> tuple[Codec | None, float, bool]:
+    """Return the saved codec (None if unknown), ``small_share`` and ``follows_optimizer``."""
     try:
         fields: dict[str, Any] = json.loads(saved)
         # Only the saved options are compared, so a codec may gain others.
         options = {**fields["codec"], "name": fields["name"]}.items()
         fitting = (
-            codec for codec in _codecs() if all(getattr(codec, key, None) == value for key, value in options)
+            codec
+            for codec in method_codecs()
+            if all(getattr(codec, key, None) == value for key, value in options)
         )
-        return next(fitting, None), float(fields["small_share"]), bool(fields["as_released"])
+        return next(fitting, None), float(fields["small_share"]), bool(fields.get("follows_optimizer"))
     except (ValueError, KeyError, TypeError) as error:
         raise CheckpointError(
             f"the saved method {saved:.60} is damaged. Use an earlier checkpoint."
         ) from error
 
 
-def _read_repr(saved: str) -> tuple[Codec | None, float | None, bool]:
-    """Like :func:`_read_fields`, for an earlier release's text with the ``repr`` of a method or its codec."""
-    share = re.search(r"small_share=(\d+\.\d+(?:e-\d+)?)", saved)
-    codec = next((candidate for candidate in _codecs() if repr(candidate) in saved), None)
-    return codec, float(share[1]) if share else None, "as_released=False" not in saved
-
-
-def _codecs() -> Iterator[Codec]:
+def method_codecs() -> Iterator[Codec]:
     """Yield the codecs of all methods, the most accurate first."""
     for width in (8, 4):
         yield QSGD(width, rounding="adaptive")
@@ -195,15 +180,15 @@ def _codecs() -> Iterator[Codec]:
 def _fits(codec: Codec, ratio: float) -> bool:
     """Return whether the codec's bits per element, with room for headers, are within ``ratio`` of 32."""
     bits = 32 * ratio / (_QUANTISER_HEADROOM if codec.rounds_to_nearest else _HEADROOM)
-    return _bits_of(codec) <= (_CHUNKS_SHARE * bits if codec.selects else bits)
+    return bits_of(codec) <= (CHUNKS_SHARE * bits if codec.selects else bits)
 
 
 def _room_beside(codec: Codec, ratio: float) -> float:
     """Return the share of all elements that fit as bf16 into the bytes that ``codec`` leaves."""
-    return (32 * ratio / _HEADROOM - _bits_of(codec)) / 16
+    return (32 * ratio / _HEADROOM - bits_of(codec)) / 16
 
 
-def _bits_of(codec: Codec) -> float:
+def bits_of(codec: Codec) -> float:
     """Return the most bits that ``codec`` sends per element."""
     n = codec.grain if codec.selects_in_chunks else _WHOLE_BLOCKS
     return 8 * codec.nbytes(n) / n

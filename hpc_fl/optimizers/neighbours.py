@@ -26,7 +26,7 @@ from hpc_fl.gossip import DenseMixer, Mixer
 from hpc_fl.gossip.drift import DriftWatch
 from hpc_fl.gossip.rules import RULES, GossipRun
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.gossip.training import FEW_STEPS, Choice, TrainingMixers, choose, warnings_of
+from hpc_fl.gossip.training import Choice, TrainingMixers, choose, warnings_of
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 
@@ -86,9 +86,9 @@ class NeighbourGossip:
         self._plain = Choice(plain, plain)
         """The method of the first releases, which their saved states and an explicit ``step`` keep."""
         codec = with_sign_blocks(codec)
-        self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum, is_per_step=is_per_step)
+        self.run = GossipRun(codec, len(params), schedule, strategy, local_momentum, is_per_step=is_per_step)
         self._has_begun = self._is_restored = False
-        self._exchange = self._connect(choose(self._run) if step is None else self._plain)
+        self._exchange = self._connect(choose(self.run) if step is None else self._plain)
 
         self._party_state = Own({name: row[0] for name, row in self._rows.items()}, {})
         self.strategy.init(self._party_state)
@@ -117,12 +117,12 @@ class NeighbourGossip:
         if self._choice.rule is not None and not self._is_restored:
             on_any_rank = np.array([local_momentum], np.int64)
             self._transport.allreduce(on_any_rank, "max")
-            self._run = replace(self._run, local_momentum=bool(on_any_rank[0]))
-            if self._switch_to(choose(self._run)):
+            self.run = replace(self.run, local_momentum=bool(on_any_rank[0]))
+            if self._switch_to(choose(self.run)):
                 self._exchange.agree({MODEL: self._party_state.model})
                 self._start(0)
         if self._rank == 0:
-            for text in warnings_of(self._run, self._choice):
+            for text in warnings_of(self.run, self._choice):
                 warnings.warn(f"gossip: {text}", RuntimeWarning, stacklevel=2)
 
     def _switch_to(self, choice: Choice) -> bool:
@@ -236,37 +236,28 @@ class NeighbourGossip:
         prefix = self._choice.rule or (_PLAIN if self._choice == self._plain else _UNNAMED)
         return flatten_state({prefix: self._exchange.state().get(self._rank, {})})
 
-    def _saved_choice(self, state: Mapping[str, Tensor], every: int | None) -> tuple[str, Choice]:
-        """Return the prefix of the mixers' entries in ``state``, and the choice that has saved them."""
+    def _choice_in(self, state: Mapping[str, Tensor]) -> tuple[str, Choice]:
+        """Return the prefix of the mixers' entries in ``state``, and the choice that it names."""
         prefix = next((name for name in (_PLAIN, _UNNAMED, *RULES) if substate(state, name)), "")
         if prefix == _PLAIN:
             return prefix, self._plain
-        if prefix in RULES and "choco" in self._run.codec.mixed_by:
-            return prefix, choose(self._run, prefix)
-        if prefix != _UNNAMED or every is None or self._plain.models.step is not None:
-            return prefix, self._choice
+        if prefix == _UNNAMED and self._plain.models.step is None:
+            return prefix, choose(self.run)
+        if prefix in RULES and "choco" in self.run.codec.mixed_by:
+            return prefix, choose(self.run, prefix)
+        return prefix, self._choice
 
-        # The state is of a release that did not name its method, so repeat that release's choice.
-        earlier_run = replace(self._run, local_momentum=every < FEW_STEPS, is_earlier=True)
-        models = choose(earlier_run).unrotated().models
-        others = replace(models, method="choco") if models.method == "lookahead" else models
-        return prefix, Choice(models, others)
-
-    def required_entries(self, state: Mapping[str, Tensor], every: int | None = None) -> list[str]:
+    def required_entries(self, state: Mapping[str, Tensor]) -> list[str]:
         """Return the entries of the models' mixer that ``state`` must have for :meth:`restore`."""
-        prefix, choice = self._saved_choice(state, every)
+        prefix, choice = self._choice_in(state)
         return [f"{prefix}.{MODEL}.{name}" for name in choice.models.state_names()] if prefix else []
 
-    def restore(self, state: Mapping[str, Tensor], every: int | None = None) -> None:
+    def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load the mixers' part of a result of :meth:`state`, and continue with the method that saved it.
 
         Every rank must call this.
-
-        Args:
-            state: The saved state.
-            every: A per-step optimiser's steps in a round, which decided its method before states named it.
         """
-        prefix, choice = self._saved_choice(state, every)
+        prefix, choice = self._choice_in(state)
         self._switch_to(choice)
         self._is_restored = True
         self._exchange.restore({self._rank: substate(state, prefix)})

@@ -36,6 +36,7 @@ from hpc_fl.optimizers.saved_state import (
     tensor_faults,
 )
 from hpc_fl.optimizers.step_guard import StepGuard, can_diverge, guard_faults
+from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 _HALVED: Final = b"/"
@@ -187,7 +188,7 @@ class SynchronousOptimizer(LocalOptimizer):
         self._fill({"steps": steps}, state)
         self.steps = int(steps)
         if self._guard:
-            self._guard.restore(state)
+            self._guard.restore(upgrade_guards(state))
             if self.lookahead is None:  # The state continues with the method that it began with.
                 is_corrected = not self.steps or not state.keys().isdisjoint(self._guard.state())
                 self._extrapolation = SIGN_LOOKAHEAD if is_corrected else 0.0

@@ -18,6 +18,7 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.rounds.placement import model_placement, optimizer_placement
 from hpc_fl.engine.rounds.registry import Placement, RoundState, StateRegistry
 from hpc_fl.exchange import Exchange, ExchangeResult, Transforms
+from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.own_models import OwnTest
@@ -110,8 +111,9 @@ class Rounds(ABC):
         self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
 
     def _register_guard(self, exchange: Exchange, prefix: str = "guard") -> None:
-        if exchange.guard is not None:
-            self.registry.add_shared(prefix, exchange.guard.state, exchange.guard.restore)
+        guard = exchange.guard
+        if guard is not None:
+            self.registry.add_shared(prefix, guard.state, lambda state: guard.restore(upgrade_guards(state)))
 
     def _amounts_of(self, parties: Sequence[int], samples: NDArray[Any]) -> NDArray[Any]:
         """Return what the parties with these ``samples`` are weighted by. Without samples, that is 0."""

@@ -263,12 +263,11 @@ class BucketReductions:
         return None if local_norm is None else (local_norm, l2_norm(bucket.flat))
 
     def _gather_norms(self, local_norm: float) -> NDArray[np.float32]:
-        """Return each rank's norm as (ranks, 1), or with ``as_released`` only this rank's (collective)."""
+        """Return each rank's norm as (ranks, 1) (collective)."""
         norms = np.full((self._transport.size, 1), local_norm, np.float32)
-        if not (self.method and self.method.as_released):
-            gather = (self._nodes or self._transport).allgather
-            gather(norms[0].copy().view(np.uint8), norms.reshape(-1).view(np.uint8))
-            self._charge_headers(norms[0].nbytes)
+        gather = (self._nodes or self._transport).allgather
+        gather(norms[0].copy().view(np.uint8), norms.reshape(-1).view(np.uint8))
+        self._charge_headers(norms[0].nbytes)
         return norms
 
     def _compare_norms(
@@ -276,18 +275,13 @@ class BucketReductions:
     ) -> None:
         """Set the damping from the norms of the local gradients (ranks, buckets) and of the results."""
         weights = np.array(self._call.weights)
-        rank = self._transport.rank
-        if not weights[rank]:
+        if not weights[self._transport.rank]:
             return
 
         counted = weights > 0
         total = 1.0 if self._mean else sum(self._call.weights)
-        as_released = self.method is not None and self.method.as_released
         # A true mean gradient is no longer than the weighted mean of the ranks' norms.
-        # Earlier releases used this rank's own norm instead.
-        bounds = (
-            local_norms[rank] if as_released else (weights[counted] / weights.sum()) @ local_norms[counted]
-        )
+        bounds = (weights[counted] / weights.sum()) @ local_norms[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
             bucket.damping = residual_damping(bound, result / total)
 

@@ -23,6 +23,7 @@ from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.strategies import FedAvgM, Strategy
 from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay, momentum_of
 from hpc_fl.training.context import Round
@@ -143,6 +144,7 @@ class Correction:
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Continue from a :meth:`state`, or from a state of an earlier release."""
+        state = upgrade_guards(state)
         saved = state[_STATE].tolist() if _STATE in state else (self._was_corrected, 0.0, False)
         was_on = bool(saved[0])
         self._local_lr = saved[1]

@@ -29,6 +29,7 @@ from hpc_fl.optimizers.local import GRADIENT, PerStep
 from hpc_fl.optimizers.onebit.late_gradients import mean_variances, reported_late_elements, warn_late_elements
 from hpc_fl.optimizers.onebit.master_weights import MasterWeights
 from hpc_fl.optimizers.saved_state import reduction_faults, require_intact, tensor_faults
+from hpc_fl.optimizers.upgrade import upgrade_ages
 
 _STEPS: Final = "steps"
 _MASTER: Final = "master"
@@ -353,9 +354,8 @@ class Moments(PerStep):
 
         targets = self._state()
         counts = torch.zeros(2, dtype=torch.int64)
-        if _STEPS in first:  # states of earlier versions have no ages
-            first = {"ages": first[_STEPS].expand_as(self.ages), **first}
-        if substate(first, _MASTER):  # nor do they have master weights
+        first = upgrade_ages(first, self.ages)
+        if substate(first, _MASTER):  # Earlier releases saved no master weights.
             targets |= flatten_state({_MASTER: self._master.tensors()})
         self._fill({_STEPS: counts, **targets}, first)
 

@@ -142,24 +142,27 @@ def test_a_saved_state_keeps_its_method_under_the_default_ratio(ratio):
     on_ranks(2, work)
 
 
-def test_a_released_state_continues_with_the_damping_and_the_correction_of_its_release():
+def test_a_released_state_continues_as_a_new_run_of_its_method():
     gradients = torch.randn(2, 1, 4099, generator=torch.Generator().manual_seed(0))
     gradients[0] /= 100
 
-    def work(group):
+    def work(group, *, is_released):
         module = nn.Linear(4099, 1, bias=False)
         nn.init.zeros_(module.weight)
         ddp = DistributedDataParallel(module, process_group=group)
         optimizer = SGD(module.parameters(), 1.0, 0.9, nesterov=True)
-        state = ddp_ranks.compress(ddp, optimizer=optimizer)
-        released = {name: one for name, one in state.state_dict().items() if name != "method"}
-        state.load_state_dict(released | {"codec": "OneBit(segments=None, block=64)"})
+        if is_released:
+            state = ddp_ranks.compress(ddp, optimizer=optimizer)
+            released = {name: entry for name, entry in state.state_dict().items() if name != "method"}
+            state.load_state_dict(released | {"codec": "OneBit(segments=None, block=64)"})
+        else:
+            state = ddp_ranks.compress(ddp, optimizer=optimizer, ratio=0.05)
         ddp(gradients[group.rank()]).sum().backward()
         optimizer.step()
-        torch.testing.assert_close(module.weight, -1.9 * module.weight.grad)
-        return bool(owed(state.state_dict())["weight"].any())
+        return module.weight.detach(), owed(state.state_dict())["weight"]
 
-    assert on_ranks(2, work) == [False, True]
+    resumed = on_ranks(2, partial(work, is_released=True))
+    torch.testing.assert_close(resumed, on_ranks(2, partial(work, is_released=False)), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(("before", "now", "make"), [(0.26, 1 / 15, SGD), (0.05, 1 / 7.5, RMSprop)])

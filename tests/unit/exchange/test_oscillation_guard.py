@@ -6,6 +6,7 @@ import torch
 from hpc_fl.core.multidevice.tensor import from_parts
 from hpc_fl.exchange import oscillation
 from hpc_fl.exchange.oscillation import OscillationGuard
+from hpc_fl.optimizers.upgrade import upgrade_guards
 
 GROWING = [1.05**round_ for round_ in range(40)]
 
@@ -73,7 +74,9 @@ def test_a_swing_that_dies_down_by_itself_is_not_damped():
 @pytest.mark.parametrize(("later", "factor"), [([], 0.5), ([4, 30, 0, 0.8, 0, 0, *[0.0] * 3063], 0.8)])
 def test_a_state_of_format_7_or_8_keeps_its_damping_and_its_guard(later, factor):
     def stored(streak):
-        return {"oscillation": torch.tensor([9, streak, 1, 1, 0.1, *later], dtype=torch.float64)}
+        return upgrade_guards(
+            {"oscillation": torch.tensor([9, streak, 1, 1, 0.1, *later], dtype=torch.float64)}
+        )
 
     assert damping([1.0] * 30, state=stored(3)) == ([factor] * 30, [])
     assert damping([1.0] * 30, state=stored(2)) == ([1.0] * 30, [])

@@ -161,15 +161,15 @@ def choice_of_script(transport, momentum=0.0, state=None, codec=SPARSE, every=10
 
 
 @pytest.mark.filterwarnings("ignore:gossip. this top-k")
-def test_a_script_rotates_unless_its_state_is_from_before_the_rules_had_names():
+def test_a_scripts_state_keeps_its_rule_also_from_before_the_rules_had_names():
     def on_rank(transport):
         choice, state = choice_of_script(transport)
         assert choice.models.rotates
         assert choice_of_script(transport, 0.9, state)[0] == choice
-        state = {name.replace(choice.rule, "mixing"): one for name, one in state.items()}
-        for _ in range(2):
-            earlier, state = choice_of_script(transport, 0.9, state)
-            assert earlier.models == choice.unrotated().models
+        unnamed = {name.replace(choice.rule, "mixing"): entry for name, entry in state.items()}
+        resumed_choice, resumed_state = choice_of_script(transport, 0.9, unnamed)
+        assert resumed_choice == choice
+        torch.testing.assert_close(resumed_state, choice_of_script(transport, 0.9, state)[1], rtol=0, atol=0)
 
     run_ranks(3, on_rank)
 

@@ -1,13 +1,16 @@
 """The choice of a method for a share of the bytes, and for a saved state."""
 
-from dataclasses import replace
-
 import pytest
 import torch
 
 from hpc_fl.compression import QSGD, Chunks, OneBit
 from hpc_fl.errors import CheckpointError, CodecError
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
+from hpc_fl.optimizers.upgrade import upgrade_method
+
+
+def loaded(saved, ratio):
+    return Method.resumed(upgrade_method(saved, ratio), ratio)
 
 
 @pytest.mark.parametrize("ratio", [0.01, 1 / 77, 0.02, 1 / 26, 1 / 25, 0.05, 1 / 15, 0.1, 1 / 7.5, 0.26, 1])
@@ -33,11 +36,16 @@ def test_the_widest_quantiser_that_fits_is_chosen_and_corrects_nothing(ratio, wi
             "Method(codec=Chunks(size=512, keep=32, bits=1), decay=0.9, lookahead=5.0, "
             "small_share=0.008353960396039604)",
         ),
+        (
+            0.05,
+            '{"codec": {"segments": null, "block": 64}, "decay": 1.0, "lookahead": 3.0, "small_share": 0.0, '
+            '"as_released": true, "follows_optimizer": false, "name": "onebit"}',
+        ),
     ],
 )
-def test_a_released_state_keeps_its_method_as_released_also_when_saved_again(ratio, saved):
-    method = Method.resumed(saved, DEFAULT_RATIO)
-    assert method == replace(Method.within(ratio), as_released=True) == Method.resumed(repr(method), ratio)
+def test_a_released_state_keeps_its_method_also_when_saved_again(ratio, saved):
+    method = loaded(saved, DEFAULT_RATIO)
+    assert method == Method.within(ratio) == loaded(method.saved(), ratio)
 
 
 @pytest.mark.parametrize("ratio", [0, 0.009, 20, float("nan"), "0.05"])
@@ -49,20 +57,20 @@ def test_a_ratio_out_of_range_is_named(ratio):
 @pytest.mark.parametrize("before", [0.01, 0.02, 0.04, 0.05, 1 / 15, DEFAULT_RATIO, 1])
 @pytest.mark.parametrize("now", [0.02, 0.05, DEFAULT_RATIO])
 def test_a_saved_method_is_kept_if_it_fits(before, now):
-    assert Method.resumed(repr(Method.within(before)), now) == Method.within(min(before, now))
+    assert loaded(repr(Method.within(before)), now) == Method.within(min(before, now))
 
 
 def test_a_saved_codec_stands_for_its_method():
-    assert Method.resumed(repr(OneBit(block=32)), 0.1) == Method(OneBit(block=32), 1.0, 3.0, as_released=True)
-    assert Method.resumed(repr(Chunks(512, 32, 1)), 0.02).small_share == Method.within(0.02).small_share
-    assert 0 < Method.resumed(repr(Chunks(512, 32, 1)), 0.1).small_share <= Method.within(0.02).small_share
-    assert Method.resumed(repr(QSGD(4)), 0.1) == Method.within(0.1)
+    assert loaded(repr(OneBit(block=32)), 0.1) == Method(OneBit(block=32), 1.0, 3.0)
+    assert loaded(repr(Chunks(512, 32, 1)), 0.02).small_share == Method.within(0.02).small_share
+    assert 0 < loaded(repr(Chunks(512, 32, 1)), 0.1).small_share <= Method.within(0.02).small_share
+    assert loaded(repr(QSGD(4)), 0.1) == Method.within(0.1)
 
 
 @pytest.mark.parametrize("ratio", [1, DEFAULT_RATIO, 1 / 15, 0.05, 0.02, 0.01])
 def test_a_method_is_recovered_from_its_fields_as_from_its_repr(ratio):
     for method in (Method.within(ratio), Method.within(ratio).evenly_spaced()):
-        assert Method.resumed(method.saved(), 1) == method == Method.resumed(repr(method), 1)
+        assert Method.resumed(method.saved(), 1) == method == loaded(repr(method), 1)
         assert repr(method.codec) not in method.saved()
     with pytest.raises(CheckpointError, match="damaged"):
         Method.resumed(method.saved()[:-9], 1)
