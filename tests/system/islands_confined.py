@@ -274,7 +274,6 @@ def lightning_saves_the_scored_model():
         for resume in (None, folder / "epoch=0.ckpt"):
             other = fit(Regression(), x, method, options, max_epochs=3, resume=resume)
             torch.testing.assert_close(whole(other), whole(module), rtol=0, atol=0)
-        swapped = fit(
-            Regression(), x, method, options, validation=validation, max_epochs=3, callbacks=[LightningSwap()]
-        )
+        swapping = {"callbacks": [LightningSwap()], "enable_checkpointing": False}
+        swapped = fit(Regression(), x, method, options, validation=validation, max_epochs=3, **swapping)
         torch.testing.assert_close(whole(swapped), whole(module), rtol=0, atol=0)
