@@ -10,7 +10,7 @@ from torch import Tensor
 from hpc_fl.bench.collectives.cases import HOROVOD, LIMIT, SENDRECV, Call, Case
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec, Identity, OneBit, TopK
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip import (
     ChocoMixer,

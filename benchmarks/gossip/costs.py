@@ -16,7 +16,8 @@ from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.compression import Codec, OneBit, QTopK, TopK
-from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
+from hpc_fl.compression.specs import GOSSIP_RATIO
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.track import track
 from hpc_fl.engine.session import Session

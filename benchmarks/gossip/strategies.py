@@ -17,7 +17,8 @@ from torch import Tensor
 from hpc_fl.bench.record import Record
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.compression import Identity, OneBit, TopK
-from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
+from hpc_fl.compression.specs import GOSSIP_RATIO
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.parts import make_decentralised, make_schedule

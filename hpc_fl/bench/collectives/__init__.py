@@ -33,10 +33,7 @@ show = print_table
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each series, on the virtual cluster and in shared memory."""
-    if "subjects" in options:  # Earlier releases listed this option of bench step here, and ignored it.
-        say("subjects: has no effect here. Choose what is measured with schemes= and peers=.")
-    given = {key: value for key, value in options.items() if key != "subjects"}
-    opts = BenchmarkOptions("collectives", given)
+    opts = BenchmarkOptions("collectives", options)
 
     # All options are read before anything is measured.
     hosts = opts.number("hosts", 2)

@@ -14,7 +14,7 @@ from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd, shared_
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.telemetry.ledger import Ledger
 
