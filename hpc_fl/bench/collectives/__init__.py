@@ -19,7 +19,7 @@ from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
-from hpc_fl.core.telemetry.track import say, track
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError, TransportTimeout
 
 _LAB_N: Final = 25_000_000
