@@ -256,6 +256,8 @@ class RandomKSpec(SparsitySpec):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.unbiased not in (True, False):
+            raise CodecError(f"randomk: unbiased is {self.unbiased!r}, not a boolean. A seed needs seed=.")
         if self.unbiased and self.k == 0:
             raise CodecError("randomk: k = 0 cannot be unbiased; give at least 1")
 

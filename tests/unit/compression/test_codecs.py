@@ -25,6 +25,7 @@ from hpc_fl.compression import (
     decode,
 )
 from hpc_fl.compression.indices import max_index_bytes
+from hpc_fl.errors import CodecError
 
 ALL = pytest.mark.parametrize("case", CASES)
 
@@ -219,3 +220,8 @@ def test_byte_formulas(case: str) -> None:
         "lowrank": 4 * (2 * 44 + 1000 - 22 * 22), "chunks": 4 + 56 + -(-(64 + 1000 // 32) // 8),
     }  # fmt: skip
     assert CASES[case](n).nbytes(n) == expected.get(case, CASES[case](n).nbytes(n))
+
+
+def test_a_seed_in_the_place_of_unbiased_is_refused() -> None:
+    with pytest.raises(CodecError, match="A seed needs seed="):
+        RandomK(0.1, None, 5)
