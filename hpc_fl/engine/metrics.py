@@ -113,8 +113,6 @@ class RoundRecords:
         self._began = self._round_began = time.perf_counter()
         self._before = 0.0
         self.sent = 0
-        self.of_round: dict[str, int] = {}
-        """Bytes by kind that this rank has sent in the last measured round."""
         self.trained = 0.0
         """Seconds in which parties of this rank have trained, in this session."""
         self._cost = np.zeros(2)  # The wall seconds and the total bytes up to the last record.
@@ -159,7 +157,6 @@ class RoundRecords:
                 f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
             )
         self._used |= sent.keys()
-        self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
         worked_before = self._worked

@@ -107,10 +107,6 @@ class Choice(NamedTuple):
     others: TrainingMixers
     rule: str | None = None
 
-    def unrotated(self) -> "Choice":
-        """Return the choice of a run that began before its interface rotated."""
-        return Choice(replace(self.models, rotates=False), self.others) if self.models.rotates else self
-
 
 def choose(run: GossipRun, method: str = "auto", step: Step = None) -> Choice:
     """Choose the mixers of a run.

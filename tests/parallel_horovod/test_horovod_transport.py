@@ -5,14 +5,12 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 import pytest
-import torch
 from laws.size_laws import SIZE_LAWS
 from laws.transport_laws import (
     LAWS,
     MAKERS,
     MOVED_ONLY,
     bits,
-    ranks_agree,
     split_in_two,
     staged_tensors,
     values,
@@ -209,59 +207,6 @@ def test_groups_are_process_sets(world: HorovodTransport) -> None:
         for made in (alone, twin, half):
             made.close()
     assert len(world._sets) == before + new
-
-
-def adasum(a: Array, b: Array) -> Array:
-    """Return the reference Adasum of two vectors."""
-    dot = float(a @ b)
-    aa = float(a @ a)
-    bb = float(b @ b)
-    return (1 - dot / (2 * aa) if aa else 1.0) * a + (1 - dot / (2 * bb) if bb else 1.0) * b
-
-
-def adasum_of_all(parts: list[Array]) -> Array:
-    """Return the reference Adasum of many vectors, combined pairwise."""
-    while len(parts) > 1:
-        parts = [adasum(a, b) for a, b in zip(parts[::2], parts[1::2], strict=True)]
-    return parts[0]
-
-
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("n", [0, 1, 8, 1001])
-def test_adasum_matches_its_formula(transport: HorovodTransport, dtype: str, n: int) -> None:
-    """Of parallel vectors the mean, of orthogonal ones the sum; in between, and for zeros, by the formula."""
-    if transport.size & (transport.size - 1):
-        with pytest.raises(TransportError, match="power of two"):
-            transport.adasum(np.ones(n, dtype))
-        return
-    parts = [np.random.default_rng(r).standard_normal(n) for r in range(transport.size)]
-    same = [np.full(n, 2.0)] * transport.size
-    zero = [part * (r > 0) for r, part in enumerate(parts)]
-    apart = [np.where(np.arange(n) % transport.size == r, parts[r], 0.0) for r in range(transport.size)]
-    for case, wanted in ((parts, None), (same, same[0]), (apart, sum(apart)), (zero, None)):
-        buf = case[transport.rank].astype(dtype)
-        transport.adasum(buf)
-        np.testing.assert_allclose(
-            buf, adasum_of_all(case) if wanted is None else wanted, rtol=1e-5, atol=1e-6
-        )
-        assert ranks_agree(transport, bits(buf))
-
-
-def test_adasum_needs_floats_and_all_ranks(transport: HorovodTransport) -> None:
-    if transport.size & (transport.size - 1):
-        return
-    tensor = torch.ones(3)
-    transport.adasum(tensor)
-    assert tensor.tolist() == [1.0] * 3
-    for wrong in (np.ones(3, np.int32), torch.ones(3, dtype=torch.float16), np.ones((3, 2))[:, 0]):
-        with pytest.raises(TransportError, match="cannot exchange"):
-            transport.adasum(wrong)
-    if transport.size > 1:
-        part = transport.split(transport.rank)
-        assert isinstance(part, HorovodTransport)
-        with pytest.raises(TransportError, match="all ranks only"):
-            part.adasum(tensor)
-        part.close()
 
 
 def test_sums_are_bitwise_identical_to_mpi(transport: HorovodTransport) -> None:

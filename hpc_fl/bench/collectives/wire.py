@@ -12,7 +12,7 @@ _BYTES_RETRANSMITTED: Final = struct.Struct("208xQ")
 """The position of ``tcpi_bytes_retrans`` in Linux's ``struct tcp_info``."""
 
 
-def wire_bytes(interface: str = INTERFACE, *, with_retransmissions: bool = False) -> int:
+def wire_bytes(*, with_retransmissions: bool = False) -> int:
     """Return the bytes that this host's interface has sent, with headers but without TCP retransmissions.
 
     Virtual links reorder packets when a sender moves to another core, and TCP then resends data that was not
@@ -21,7 +21,7 @@ def wire_bytes(interface: str = INTERFACE, *, with_retransmissions: bool = False
     lines = Path("/proc/self/net/dev").read_text().splitlines()
     entries = (line.partition(":") for line in lines)
     # Eight counters of received traffic come before the bytes sent.
-    sent = next(int(counters.split()[8]) for name, _, counters in entries if name.strip() == interface)
+    sent = next(int(counters.split()[8]) for name, _, counters in entries if name.strip() == INTERFACE)
     if with_retransmissions:
         return sent
     return sent - sum(_retransmitted(int(path.name)) for path in Path("/proc/self/fd").iterdir())

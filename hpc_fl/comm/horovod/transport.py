@@ -21,7 +21,7 @@ from hpc_fl.comm.horovod.engine import (
     start_horovod,
 )
 from hpc_fl.comm.mpi import operations
-from hpc_fl.comm.staging import on_host, stages_device_buffers
+from hpc_fl.comm.staging import stages_device_buffers
 from hpc_fl.comm.transport import (
     Buffer,
     CallCounters,
@@ -149,27 +149,6 @@ class HorovodTransport:
             f"allreduce {op} of {buffers.elements(buf)} elements",
             self._hvd.allreduce_async_, flat_tensor(buf), op=operation,
         )  # fmt: skip
-
-    def adasum(self, buf: Buffer) -> None:
-        """Combine `buf` of all ranks in place by Adasum (Maleki et al., arXiv:2006.02924) (collective).
-
-        Two vectors give (1 - a.b / 2|a|^2) a + (1 - a.b / 2|b|^2) b, and more are combined pairwise. Raises
-        TransportError unless `buf` is float32 or float64 and the group is all of a power-of-two number of
-        ranks.
-        """
-        if len(self._members) != self._hvd.size():
-            raise TransportError("adasum: Horovod supports it for all ranks only, not for a subgroup")
-        if self.size & (self.size - 1):
-            raise TransportError(f"adasum: {self.size} ranks, but Horovod needs a power of two")
-        with on_host(buf) as host:
-            self._messages.moved(host, written=True)
-            if buffers.elements(host) >= 2**31:  # Splitting the buffer would change the dot products.
-                raise buffers.unusable_buffer_error(buf, "Horovod's Adasum cannot count it; pass each layer")
-            if buffers.dtype_name(host) not in ("float32", "float64"):
-                raise buffers.unusable_buffer_error(
-                    buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32"
-                )
-            self._submit("adasum", self._hvd.allreduce_async_, flat_tensor(host), op=self._hvd.Adasum).wait()
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> RepeatedAllreduce:
         return Transport.repeated_allreduce(self, buf, op)

@@ -7,10 +7,9 @@ from hpc_fl.core.lazy import lazy_exports
 if TYPE_CHECKING:
     from hpc_fl.engine.assemble.context import RunContext, make_context
     from hpc_fl.engine.assemble.data.parties import make_partition
-    from hpc_fl.engine.assemble.description import describe_run
     from hpc_fl.engine.assemble.exchanges.codec import make_codec
     from hpc_fl.engine.assemble.exchanges.exchange import EXCHANGES
-    from hpc_fl.engine.assemble.models.memory import MemoryPlan, memory_table, plan_memory, plan_stages
+    from hpc_fl.engine.assemble.models.memory import MemoryPlan
     from hpc_fl.engine.assemble.models.model import make_model
     from hpc_fl.engine.assemble.parts import COHORTS, make_dataset, pick_device, read_data
     from hpc_fl.engine.assemble.rounds import make_rounds
@@ -20,17 +19,13 @@ __all__ = [
     "EXCHANGES",
     "MemoryPlan",
     "RunContext",
-    "describe_run",
     "make_codec",
     "make_context",
     "make_dataset",
     "make_model",
     "make_partition",
     "make_rounds",
-    "memory_table",
     "pick_device",
-    "plan_memory",
-    "plan_stages",
     "read_data",
 ]
 

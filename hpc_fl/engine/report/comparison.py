@@ -288,7 +288,7 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
         raise ConfigError(f"--csv: {path} cannot be written ({error.strerror})") from error
 
 
-def draw(groups: Sequence[RunGroup], path: Path, names: Sequence[str] | None = None) -> None:
+def draw(groups: Sequence[RunGroup], path: Path) -> None:
     """Plot each group's accuracy against rounds, training bytes and time, and save the plot to ``path``.
 
     A line is the mean over a group's runs, and its band spans the worst to the best run. The axis of bytes
@@ -296,9 +296,8 @@ def draw(groups: Sequence[RunGroup], path: Path, names: Sequence[str] | None = N
     plot shows the loss.
 
     Args:
-        groups: The runs.
+        groups: The runs. The legend names each group by the settings that differ.
         path: The image file.
-        names: Each group's name in the legend. By default, a name lists the settings that differ.
 
     Raises:
         ConfigError: If no run has an accuracy or a loss, or the file cannot be written.
@@ -314,11 +313,8 @@ def draw(groups: Sequence[RunGroup], path: Path, names: Sequence[str] | None = N
     )
     from hpc_fl.engine.report.figures import training_label
 
-    if names is None:
-        names = [group.name for group in groups]
     score_label, all_curves = _plotted_curves(groups)
     shown = list(compress(groups, all_curves))
-    shown_names = [name for name, points in zip(names, all_curves, strict=True) if points]
     curves = list(filter(None, all_curves))
 
     # A curve's last point has its largest costs.
@@ -328,11 +324,11 @@ def draw(groups: Sequence[RunGroup], path: Path, names: Sequence[str] | None = N
     with plotting():
         figure, [axes] = grid(1, 3, height=3.6)
         styles = _line_styles(shown)
-        for group, name, points, (line, colour) in zip(shown, shown_names, curves, styles, strict=True):
+        for group, points, (line, colour) in zip(shown, curves, styles, strict=True):
             rounds, scores, sent, seconds = zip(*points, strict=True)
             estimated = any(run.estimated_rounds for run in group.runs)
             suffix = " (partly estimated)" if estimated else ""
-            label = _wrap(name + suffix, _LEGEND_WIDTH)
+            label = _wrap(group.name + suffix, _LEGEND_WIDTH)
             costs = rounds, [nbytes / size for nbytes in sent], [elapsed / unit for elapsed in seconds]
             for axis, x in zip(axes, costs, strict=True):
                 axis.fill_between(x, [*map(min, scores)], [*map(max, scores)], color=colour, alpha=0.15)

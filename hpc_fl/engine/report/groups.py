@@ -3,7 +3,7 @@
 import json
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from heapq import merge
@@ -165,12 +165,6 @@ def _as_typed(key: str, value: str) -> str:
     if value.startswith(("[", "{")):
         return f"{key}={shlex.quote(value)}"
     return f"{key}={value}"
-
-
-def short_key(key: str, keys: Iterable[str]) -> str:
-    """Return the last part of a dotted key, or the whole key if that part is ambiguous among ``keys``."""
-    last = key.rpartition(".")[2]
-    return last if sum(other.rpartition(".")[2] == last for other in keys) == 1 else key
 
 
 def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:

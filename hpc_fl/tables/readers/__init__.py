@@ -7,18 +7,9 @@ A two-digit year is read as 1930 to 2029. In workbooks other than ``.xlsb``, a m
 each of its rows. It also fills several columns, except in titles and headings.
 """
 
-from hpc_fl.tables.readers.delimited import read_delimited
 from hpc_fl.tables.readers.formats import read_numbers
 from hpc_fl.tables.readers.options import ReadOptions
-from hpc_fl.tables.readers.parquet import read_parquet
 from hpc_fl.tables.readers.raw import RawTable
 from hpc_fl.tables.readers.table import Table
 
-__all__ = [
-    "RawTable",
-    "ReadOptions",
-    "Table",
-    "read_delimited",
-    "read_numbers",
-    "read_parquet",
-]
+__all__ = ["RawTable", "ReadOptions", "Table", "read_numbers"]

@@ -20,7 +20,7 @@ from hpc_fl.tables.readers.limits import MAX_CELL_BYTES, require_cells
 from hpc_fl.tables.readers.names import column_key
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
 from hpc_fl.tables.readers.selection import Selection, select
-from hpc_fl.tables.readers.table import Columns, Table, has_fractions
+from hpc_fl.tables.readers.table import Columns, has_fractions
 from hpc_fl.tables.readers.text import Extent, TextFile, read_table_text, single_spaced
 
 if TYPE_CHECKING:
@@ -30,19 +30,6 @@ _NUMERIC_CELL: Final = re.compile(r"\s*+[+-]?[\d.,]*+([eE][+-]?\d++)?\s*+")
 _BLOCK_ROWS: Final = 256
 """The least number of rows in a parsed block. Every block costs some time and memory for each column."""
 _MAX_BLOCK_CHARACTERS: Final = 1 << 28
-
-
-def read_delimited(
-    path: Path,
-    target: str,
-    features: Sequence[str],
-    decimal: str | None = None,
-    *,
-    options: ReadOptions = DEFAULTS,
-) -> Table:
-    """Read a delimited file or workbook as a numeric table. See :func:`open_delimited` for the arguments."""
-    columns, remarks = open_delimited(path, target, features, decimal, options=options)
-    return columns.table(remarks)
 
 
 def open_delimited(

@@ -14,7 +14,7 @@ from hpc_fl.tables.readers.limits import SHRINK, require_cells, require_width
 from hpc_fl.tables.readers.names import column_key, display_names
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
 from hpc_fl.tables.readers.selection import select
-from hpc_fl.tables.readers.table import Columns, Table
+from hpc_fl.tables.readers.table import Columns
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -22,19 +22,6 @@ if TYPE_CHECKING:
 _BATCH_ROWS: Final = 256
 _MOST_THREADED_COLUMNS: Final = 1000
 """With threads, Arrow's peak memory for a wider table depends on how far one thread runs ahead of another."""
-
-
-def read_parquet(
-    path: Path,
-    target: str,
-    features: Sequence[str],
-    decimal: str | None = None,
-    *,
-    options: ReadOptions = DEFAULTS,
-) -> Table:
-    """Read a Parquet file as a numeric table. See :func:`read_numbers` for the arguments."""
-    columns, remarks = open_parquet(path, target, features, decimal, options=options)
-    return columns.table(remarks)
 
 
 def open_parquet(

@@ -65,18 +65,13 @@ class BinaryRows:
         return np.array([*np.square(sums).sum(0), sums.prod(1).sum()], np.float64)
 
 
-def log_odds_histogram(outputs: Tensor, targets: Tensor) -> Counts:
-    """Return the histogram (2, 4096) of log-odds for each true class, from logits (n, 2) and labels (n,)."""
-    return BinaryRows.of(outputs[:, 1] - outputs[:, 0], targets).histogram().astype(np.float64)
-
-
 def mid_ranks(counts: Counts) -> Counts:
     """Return, for each bin of a histogram, the rows below it plus half of its own."""
     return counts.cumsum() - counts / 2
 
 
 def auroc(counts: Counts) -> float | None:
-    """Return the area under the ROC curve of a :func:`log_odds_histogram`, or None if a class is absent."""
+    """Return the area under the ROC curve of a :meth:`BinaryRows.histogram`, or None if a class is absent."""
     negative, positive = counts
     pairs = float(negative.sum() * positive.sum())
     return float((positive * mid_ranks(negative)).sum()) / pairs if pairs else None

@@ -123,21 +123,6 @@ def add_party_areas(target_scores: Sequence[dict[str, Any]], areas: Mapping[str,
                 entries.setdefault("auroc_interval_by_party", {})[name] = list(area[1:])
 
 
-def target_statistics(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]:
-    """Return each target's sufficient statistics for :func:`target_metrics`, which ranks can add up."""
-    rows_by_target = target_rows(targets, outputs, y)
-    return [
-        rows.histogram().astype(np.float64) if isinstance(rows, BinaryRows) else rows
-        for rows in rows_by_target
-    ]
-
-
-def target_metrics(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str, Any]:
-    """Return the record entries for :func:`target_statistics`, taking the rows to be independent."""
-    entries = [_metrics(target, statistics) for target, statistics in zip(targets, sums, strict=True)]
-    return target_record(targets, entries)
-
-
 def _metrics(target: Target, sums: Sums) -> dict[str, Any]:
     """Return a target's scores from its histogram (2, bins), or from the four sums of a numeric target."""
     if target.positive:

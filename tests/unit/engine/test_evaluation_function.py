@@ -17,7 +17,7 @@ import hpc_fl
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.assemble.models.memory import plan_memory
+from hpc_fl.engine.assemble.models.memory import MemoryPlan
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.sites.policy.functions import references_in
 
@@ -231,7 +231,7 @@ def test_plan_needs_no_call_either():
         "training.local=support.local_functions:plain",
         "evaluate.function=support.local_functions:score",
     ]
-    assert plan_memory(hpc_fl.load_config(None, ["model=mlp", *functions]))[0] > 0
+    assert MemoryPlan(hpc_fl.load_config(None, ["model=mlp", *functions])).elements > 0
 
 
 class Initialising(nn.Linear):

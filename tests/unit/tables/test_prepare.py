@@ -29,7 +29,7 @@ from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.sites.export.apply import Predictions, score, write_scores
 from hpc_fl.tables.preprocessing.categories import sorted_categories
-from hpc_fl.training.evaluation.binary_metrics import log_odds_histogram, scores
+from hpc_fl.training.evaluation.binary_metrics import BinaryRows, scores
 
 SITES = ("mayo", "charite", "hug")
 ENCODINGS = ("utf-8", "cp1252", "utf-16")
@@ -416,13 +416,15 @@ def test_metrics_from_histograms_match_those_from_exact_probabilities() -> None:
     rng = np.random.default_rng(0)
     y = rng.random(2000) < 0.3
     odds = rng.normal(size=2000) + 1.5 * y
-    outputs = torch.from_numpy(np.stack([np.zeros(2000), odds], 1))
-    counts = log_odds_histogram(outputs, torch.from_numpy(y).long())
-    told = scores(counts)
+
+    def scores_against(labels: torch.Tensor) -> dict:
+        return scores(BinaryRows.of(torch.from_numpy(odds), labels).histogram().astype(np.float64))
+
+    told = scores_against(torch.from_numpy(y).long())
     assert told["auroc"] == pytest.approx(roc_auc_score(y, odds), abs=1e-3)
     assert told["average_precision"] == pytest.approx(average_precision_score(y, odds), abs=2e-3)
     assert told["confusion"]["true_positive"] == (y & (odds > 0)).sum()
-    assert scores(log_odds_histogram(outputs, torch.zeros(2000, dtype=torch.long))) == {}
+    assert scores_against(torch.zeros(2000, dtype=torch.long)) == {}
 
 
 @pytest.mark.parametrize("task", ["classification", "regression"])

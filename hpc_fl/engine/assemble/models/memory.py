@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from math import ceil
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 import torch
 from rich.table import Table
@@ -137,14 +137,6 @@ class MemoryPlan:
     def stages(self) -> Plan | UntracedPlan:
         """The division of the model into stages."""
         return self.split.plan
-
-    def unsplit_seconds(self) -> float:
-        """Return the time that a batch would take on one device: the sum over the layers.
-
-        Raises:
-            TraceError: If the model is split without a trace, whose layers are not timed.
-        """
-        return self.split.unsplit_seconds()
 
     @cached_property
     def peaks(self) -> list[Peak]:
@@ -282,43 +274,6 @@ class MemoryPlan:
         return self.buffers.footprint().peak(
             list(sizes.values()), step, *self._evaluation([frozenset(sizes)])
         )
-
-
-def plan_memory(config: Config) -> tuple[int, list[Need]]:
-    """List the model-sized buffers of a rank whose parties train one after the other.
-
-    Args:
-        config: The run's configuration.
-
-    Returns:
-        The number of trainable parameters and averaged buffers, and the buffers of that size.
-        :class:`MemoryPlan` adds temporaries, activations, frozen weights and data.
-    """
-    plan = MemoryPlan(config)
-    return plan.elements, plan.buffers.needs()
-
-
-def memory_table(config: Config) -> Table:
-    """Return the buffers of :func:`plan_memory` as a table of bytes."""
-    return MemoryPlan(config).buffer_table()
-
-
-def plan_stages(config: Config) -> tuple[Plan, float]:
-    """Plan the configured split in this process alone, loading one layer at a time.
-
-    Args:
-        config: The run's configuration.
-
-    Returns:
-        The plan, and the seconds that a batch would take on one device.
-
-    Raises:
-        ModelError: If the module cannot be traced or does not fit.
-    """
-    plan = MemoryPlan(config)
-    plan.require_fit()
-    seconds = plan.unsplit_seconds()  # This raises without a trace.
-    return cast(Plan, plan.stages), seconds
 
 
 def _resident() -> int:

@@ -70,7 +70,8 @@ def test_a_rank_has_the_buffers_that_the_plan_names(tmp_path: Path, changes: dic
     # Between rounds there are no gradients but those in a flat buffer, and no optimisers but those kept.
     of_training = 1 if chosen.keeps_optimizer else 3
     each = PARTIES // RANKS
-    planned = sum(need.rank + each * need.party for need in assemble.plan_memory(chosen)[1]) - of_training
+    needs = assemble.MemoryPlan(chosen).buffers.needs()
+    planned = sum(need.rank + each * need.party for need in needs) - of_training
     assert found == pytest.approx(planned, abs=0.2)
 
 

@@ -15,7 +15,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.assemble import plan_stages
+from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
@@ -23,7 +23,9 @@ from hpc_fl.parallel import display
 
 
 def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
-    plan, whole = plan_stages(config(**SMALL, parallel={"stages": 2, "microbatches": 3}))
+    memory = MemoryPlan(config(**SMALL, parallel={"stages": 2, "microbatches": 3}))
+    memory.require_fit()
+    plan = memory.stages
     assert sum(sum(cost.parameters for cost in stage) for stage in plan.stages) == 5 * 9 + 9 + 80 + 63 + 24
     assert [plan.memory(stage) > 0 for stage in range(2)] == [True, True]
     table = display.table(plan)
@@ -37,7 +39,7 @@ def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
     assert "c" in second.removeprefix("device 1  .")
     assert "Warning: the split slows this model" in display.advice(plan, plan.step_seconds / 2)
     assert "2.00x as fast" in display.advice(plan, 2 * plan.step_seconds)
-    assert whole > 0
+    assert memory.split.unsplit_seconds() > 0
 
 
 @pytest.mark.slow

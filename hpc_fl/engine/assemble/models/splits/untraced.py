@@ -18,7 +18,6 @@ from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import materialized
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
-from hpc_fl.errors import TraceError
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel import display
@@ -70,9 +69,6 @@ class PlannedUntraced:
     def report(self) -> Iterator[str | Table]:
         yield f"\n{self.describe()}\n"
         yield display.untraced_table(self.plan)
-
-    def unsplit_seconds(self) -> float:
-        raise TraceError(self.plan.trace_failure or "the configuration rules one out")
 
     def require_fit(self, rank: int, world: Transport) -> None:
         self.plan.require_fit(self.task.built.module, world)
