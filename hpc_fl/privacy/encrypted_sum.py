@@ -23,7 +23,7 @@ from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.fixed_point import FixedPoint
 from hpc_fl.privacy.homomorphic import SCHEMES, HomomorphicScheme
 from hpc_fl.privacy.masks import derive_shared_key
-from hpc_fl.privacy.secure_sum import SecureSum, add_noise
+from hpc_fl.privacy.secure_sum import SecureSum
 
 _NONCE: Final = bytes(12)
 """A fixed nonce is safe, because each key encrypts a single message."""
@@ -96,17 +96,10 @@ class EncryptedSum(SecureSum):
         if present is not None and self._adder in self.present:
             raise PrivacyError("encrypted sum: the rank that adds up has parties of its own")
 
-    def _sum_on_grid(
-        self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
-    ) -> None:
-        """Sum under encryption, after each rank has added its share of the noise on the grid."""
+    def _sum_on_grid(self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8]) -> None:
+        """Sum ``array`` in place under encryption, on the grid that ``exponents`` give."""
         transport = self._transport
         contributes = self._transport.rank in self.present
-        if contributes and deviation:
-            words = integers.encode(array, exponents, first=0, random=self._random)
-            add_noise(words, deviation)
-            integers.decode(words, exponents, first=0, ranks=1, out=array)
-
         message = self.scheme.encrypt(array, exponents, integers) if contributes else b""
         total = self._add_ciphertexts(message)
         if transport.rank != self._adder:

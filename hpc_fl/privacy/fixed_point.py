@@ -67,10 +67,6 @@ class FixedPoint:
         """Return the number of 32-bit words that hold ``n`` values."""
         return ceil_div(n, self.each)
 
-    def unit(self, bound: float) -> float:
-        """Return the integer that 1.0 is scaled to in a block whose magnitudes are at most ``bound``."""
-        return float(np.ldexp(self.largest, -int(np.frexp(bound)[1])))
-
     def fields(self, n: int, first: int, count: int) -> Iterator[tuple[int, slice]]:
         """Yield the lowest bit and the values of each field of ``count`` words from word ``first``.
 

@@ -75,14 +75,3 @@ def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
         samples[filled : filled + len(values)] = values
         filled += len(values)
     return samples
-
-
-def gaussian(deviation: float, count: int) -> NDArray[np.float32]:
-    """Return ``count`` samples of discrete Gaussian noise on a grid of at most 2^-20 standard deviations.
-
-    Adding them to values that are not on the grid leaves those values visible in the last bits. Use
-    :class:`hpc_fl.privacy.mechanism.GaussianMechanism` for differential privacy.
-    """
-    step = 2.0 ** np.floor(np.log2(deviation * 2.0**-20))
-    numbers: NDArray[np.float32] = (discrete_gaussian(deviation / step, count) * step).astype(np.float32)
-    return numbers

@@ -61,10 +61,6 @@ Calls = Counter[tuple[Group, Event]]
 class Guard(Protocol):
     """Enforces a budget on the calls that are about to be recorded."""
 
-    def affordable(self, calls: Mapping[Event, int], group: Group) -> bool:
-        """Return whether the calls fit into what is left of the budget."""
-        ...
-
     def admit(self, event: Event, group: Group, count: int) -> None:
         """Make sure that the calls are charged even after a crash, or raise if they exceed the budget."""
         ...
@@ -107,11 +103,6 @@ class PrivacyRecord:
             if self.guard is not None:
                 self.guard.admit(event, group, count)
             self._calls[group, event] += count
-
-    def affordable(self, calls: Mapping[Event, int], group: Group = None) -> bool:
-        """Return whether the budget allows these calls. Ask before a release that is not part of a round."""
-        with self.lock:
-            return self.guard is None or self.guard.affordable(calls, group)
 
     def forecast(self, source: str, calls: Mapping[Event, int], group: Group = None) -> None:
         """Declare the most that one round can cost a group. This replaces the source's earlier forecast.

@@ -39,14 +39,12 @@ from hpc_fl.privacy.fixed_point import (
     largest_exponents,
     uniform_exponents,
 )
-from hpc_fl.privacy.gaussian import discrete_gaussian
 from hpc_fl.privacy.masked_allreduce import MaskedAllreduce
 from hpc_fl.privacy.masks import Masks, Words
 from hpc_fl.privacy.member import SEALED_SHARES_BYTES, Member, PublicKeys, unmasking_streams
 from hpc_fl.privacy.shamir import SHARE
 
 _KEY: Final = 32
-_NO_NOISE: Final = 0.0, 0.0
 _AHEAD: Final = 16
 """The number of segments in flight. A rank masks this many before it waits for the first one."""
 
@@ -86,7 +84,6 @@ class SecureSum(Algorithm):
         self._channel = X25519PrivateKey.generate()
         self._channels = self._allgather_bytes(self._channel.public_key().public_bytes_raw())
         self._ring = _MaskedRing(protected(transport, "masked"), ledger, ahead=_AHEAD)
-        self._noise = _NO_NOISE
         self._packed: Words = np.empty(0, np.uint32)
         self.before_opening: Callable[[], None] = lambda: None
         self.rounding_error: Floats | None = None
@@ -106,59 +103,33 @@ class SecureSum(Algorithm):
         self.present = frozenset(self._members if present is None else present)
         self._random = np.random.default_rng([self._seed, round_, self._transport.rank])
 
-    def noisy(self, deviation: float, bound: float) -> None:
-        """Add discrete Gaussian noise on this rank in the next call of ``allreduce``.
-
-        The call is not recorded. Runs use :meth:`sum_integers` on the output of the mechanism instead.
-
-        Args:
-            deviation: The standard deviation of this rank's noise.
-            bound: A public bound on every rank's numbers, so that the scale reveals nothing about them.
-        """
-        self._noise = deviation, bound
-
     @property
     def needed(self) -> int:
         """The number of members that must contribute before the sum can be opened."""
         return max(min(2, len(self._members)), ceil(self._threshold * len(self._members)))
 
     def _sum(self, array: Floats) -> None:
-        """Agree on a fixed-point grid and sum ``array`` in place, with the noise set by :meth:`noisy`."""
+        """Agree on a fixed-point grid and sum ``array`` in place."""
         transport = self._transport
-        deviation, bound = self._noise
-        self._noise = _NO_NOISE
-        if transport.size == 1 and not deviation:
+        if transport.size == 1:
             return
 
         fixed_point = FixedPoint(self._bits, transport.size)
         contributes = transport.rank in self.present
-        if bound:  # A public bound fixes the scale without any communication.
-            exponents = uniform_exponents(bound, len(array))
-            deviation *= fixed_point.unit(bound)  # now in grid steps
-        else:
-            exponents = exponents_of(array) if contributes else uniform_exponents(0.0, len(array))
-            exponents = largest_exponents(exponents, self._scales.maximum)
-            if (exponents == NOT_FINITE).any():
-                array.fill(np.nan)
-                return
-
-        if transport.size > 1:
-            self._sum_on_grid(array, fixed_point, exponents, deviation)
+        exponents = exponents_of(array) if contributes else uniform_exponents(0.0, len(array))
+        exponents = largest_exponents(exponents, self._scales.maximum)
+        if (exponents == NOT_FINITE).any():
+            array.fill(np.nan)
             return
-        # A single rank needs no masks, and only adds its noise.
-        words = fixed_point.encode(array, exponents, first=0, random=self._random)
-        add_noise(words, deviation)
-        fixed_point.decode(words, exponents, first=0, ranks=1, out=array)
+        self._sum_on_grid(array, fixed_point, exponents)
 
     def sum_integers(self, integers: NDArray[np.int32]) -> None:
         """Sum integers exactly and in place. The sum must fit into int32. Every rank must call this."""
         if self._transport.size > 1:
             self._sum_words(integers.view(np.uint32), lambda _: None, lambda _: None)
 
-    def _sum_on_grid(
-        self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
-    ) -> None:
-        """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
+    def _sum_on_grid(self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8]) -> None:
+        """Sum ``array`` in place under masks, on the grid that ``exponents`` give."""
         in_place = integers.each == 1  # With one value per word, the words overwrite the floats.
         word_count = integers.words(len(array))
         # The packed words are reused, because new memory costs page faults. A call that fails does not hand
@@ -178,7 +149,6 @@ class SecureSum(Algorithm):
                 integers.decode(part_words, exponents, part.start, 1, error)
                 for _, values in integers.fields(len(array), part.start, len(part_words)):
                     np.subtract(array[values], error[values], out=error[values])
-            add_noise(part_words, deviation)
 
         def decode(part: slice) -> None:
             integers.decode(words[part], exponents, part.start, len(self.present), array)
@@ -248,12 +218,6 @@ class SecureSum(Algorithm):
         self._keys.allgather(np.frombuffer(local_bytes, np.uint8), table)
         self._ledger.add("headers", allgather_bytes_sent(len(local_bytes), self._transport.size))
         return [row.tobytes() for row in table]
-
-
-def add_noise(words: Words, deviation: float) -> None:
-    """Add discrete Gaussian noise with this standard deviation to ``words``, in place and modulo 2^32."""
-    if deviation:
-        words += discrete_gaussian(deviation, len(words)).astype(np.int32).view(np.uint32)
 
 
 class _WindowedPlan(RingPlan):

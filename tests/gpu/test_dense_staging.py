@@ -17,7 +17,6 @@ from hpc_fl.compression import BF16, FP16, Identity, RandomK
 from hpc_fl.core.multidevice import DeviceLayout
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError
-from hpc_fl.privacy.secure_sum import SecureSum
 
 pytestmark = pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning")
 
@@ -150,18 +149,6 @@ def test_fp16_saturates_on_the_device():
         return x.tolist()
 
     assert run_ranks(2, work) == [[65504, 0]] * 2
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_secure_aggregation_adds_noise_to_the_whole_device_buffer(ranks):
-    def work(transport):
-        secure = SecureSum(transport, Ledger())
-        x = torch.zeros(N, device="cuda")
-        secure.noisy(1.0, 50.0)
-        secure.allreduce(x)
-        assert x[-CHUNK:].std() > 0.5
-
-    run_ranks(ranks, work)
 
 
 def test_start_rejects_a_device_tensor_of_another_dtype_at_once():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 
 from hpc_fl.config import Config
 from hpc_fl.errors import PrivacyError
@@ -67,9 +66,6 @@ class SiteBudget:
         """Return the epsilon that all of the site's runs have spent, as a phrase."""
         ledger = self._ledger
         return f"epsilon {ledger.spent():.3g} of {ledger.epsilon:g} at delta {ledger.delta:g}"
-
-    def affordable(self, calls: Mapping[Event, int], group: Group) -> bool:
-        return self._next is None or self._next.affordable(calls, group)
 
     def admit(self, event: Event, group: Group, count: int) -> None:
         if event.unit == "sample":  # Calls on whole updates are recorded once for all ranks.

@@ -165,14 +165,15 @@ def _authority(folder: Path, names: Sequence[str], keys: dict[str, IssuedKey]) -
     return authority
 
 
-def tls_context(path: Path, *, leads: bool, checks_dates: bool = True) -> ssl.SSLContext:
+def tls_context(path: Path, *, leads: bool) -> ssl.SSLContext:
     """Return an SSL context for mutual TLS 1.3 that trusts only the consortium's authority.
+
+    The handshake accepts an expired certificate, because OpenSSL would not say whose it is. The caller must
+    check the peer's dates afterwards.
 
     Args:
         path: This end's key file.
         leads: Whether this end is the server.
-        checks_dates: Whether the handshake fails for an expired certificate. OpenSSL then does not say whose
-            it is, so the hubs check the peer's dates themselves, after the handshake.
 
     Raises:
         ConfigError: If ``path`` is not a valid key file.
@@ -180,8 +181,7 @@ def tls_context(path: Path, *, leads: bool, checks_dates: bool = True) -> ssl.SS
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if leads else ssl.PROTOCOL_TLS_CLIENT)
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     tls.verify_mode = ssl.CERT_REQUIRED
-    if not checks_dates:
-        tls.verify_flags |= _NO_CHECK_TIME
+    tls.verify_flags |= _NO_CHECK_TIME
     try:
         tls.load_cert_chain(path)
         tls.load_verify_locations(path)

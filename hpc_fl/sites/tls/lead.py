@@ -74,7 +74,7 @@ class LeadHub(RemoteHub):
         fewest: int = 2,
         returned: Say = lambda _: None,
     ) -> None:
-        self._tls = tls_context(key, leads=True, checks_dates=False)
+        self._tls = tls_context(key, leads=True)
         self.who = "the lead"
         self._folder = key.parent
         self._certificate = read_certificate(key)

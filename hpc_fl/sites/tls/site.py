@@ -50,7 +50,7 @@ class SiteHub(RemoteHub):
     """
 
     def __init__(self, address: tuple[str, int], key: Path, say: Say, timeout: float | None = None) -> None:
-        self._tls = tls_context(key, leads=False, checks_dates=False)
+        self._tls = tls_context(key, leads=False)
         self._certificate = read_certificate(key)
         self._proxy = proxy_for(*address)
         self._address = address

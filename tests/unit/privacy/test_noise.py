@@ -17,7 +17,7 @@ from hpc_fl.core.telemetry import Ledger, read_jsonl
 from hpc_fl.errors import ConfigError
 from hpc_fl.privacy import AdaptiveClip
 from hpc_fl.privacy.accounting import Release, noise_for
-from hpc_fl.privacy.gaussian import discrete_gaussian, gaussian
+from hpc_fl.privacy.gaussian import discrete_gaussian
 from hpc_fl.training.cohort import Poisson
 
 
@@ -31,15 +31,6 @@ def test_the_discrete_gaussian_has_the_right_frequencies(deviation: float) -> No
     counts = np.array([(found == value).sum() for value in values])
     chi = ((counts - expected)[seen] ** 2 / expected[seen]).sum()
     assert chi < seen.sum() + 6 * np.sqrt(2 * seen.sum())
-
-
-def test_noise_has_its_standard_deviation_and_lies_on_a_grid() -> None:
-    found = gaussian(0.3, 100_000)
-    assert found.std() == pytest.approx(0.3, rel=0.02)
-    assert abs(found.mean()) < 0.006
-    steps = found / 2.0 ** np.floor(np.log2(0.3 * 2.0**-20))
-    assert (steps == np.rint(steps)).all()
-    assert (gaussian(0.3, 100) != gaussian(0.3, 100)).any()
 
 
 @pytest.mark.parametrize(

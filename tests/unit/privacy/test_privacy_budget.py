@@ -154,8 +154,8 @@ def test_a_call_outside_the_forecast_is_written_ahead_and_limited_by_the_budget(
     record = Session(config(**CENTRAL), solo(), run_dir=tmp_path).context.record
     event = Event("party", 5.0)
     record.add(event, count=ALLOWED - 1)
-    assert record.affordable({event: 1})
-    assert not record.affordable({event: 2})
+    assert record.guard.affordable({event: 1}, None)
+    assert not record.guard.affordable({event: 2}, None)
     with pytest.raises(PrivacyError, match="would exceed the budget"):
         record.add(event, count=2)
     run(solo(), tmp_path, resume=True, **CENTRAL, rounds=9)

@@ -104,7 +104,7 @@ class Peer(Stream):
     """A connection to a lead with a site's key."""
 
     def __init__(self, port, key, greets=True):
-        tls = tls_context(key, leads=False, checks_dates=False)
+        tls = tls_context(key, leads=False)
         super().__init__(
             tls.wrap_socket(socket.create_connection((HERE, port), LIMIT), server_hostname="lead")
         )
@@ -120,6 +120,6 @@ def posing_as_lead(lead_key, site_key):
         site = in_thread(SiteHub, server.getsockname(), site_key, lambda _: None, LIMIT)
         line, _ = server.accept()
         line.settimeout(LIMIT)
-        tls = tls_context(lead_key, leads=True, checks_dates=False)
+        tls = tls_context(lead_key, leads=True)
         with Stream(tls.wrap_socket(line, server_side=True)) as stream:
             yield stream, site
