@@ -52,7 +52,9 @@ class CodecSection(Named):
         if "ratio" not in cls.model_fields or not isinstance(given, dict):
             return validate(given)
         defaults = SECTION.options(cls.model_fields["name"].default, given)
-        return validate(defaults | given).with_defaults(defaults)
+        section = validate(defaults | given)
+        section.model_fields_set.difference_update(defaults)  # They yield to a resumed run's values.
+        return section
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:

@@ -360,7 +360,8 @@ def choose_folder(
             held.enter_context(locked(folder.path, job, is_new=run_dir is None and not resume))
         except OSError as error:
             raise _unwritable(folder.path, error) from error
-    if not (resume and folder.holds_run()):
+    has_begun = folder.versions.exists() or is_run_folder(folder.path)  # The user's config.yaml is no run.
+    if not (resume and has_begun and folder.holds_run()):
         folder.require_unused(config)
     return folder
 

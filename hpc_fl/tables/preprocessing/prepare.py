@@ -31,6 +31,7 @@ from hpc_fl.tables.preprocessing.column_summary import ColumnSummary
 from hpc_fl.tables.preprocessing.fitting import agree_on_rules, fit
 from hpc_fl.tables.preprocessing.joint_columns import GatherJson, JointColumns
 from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task, require_one_hot_fits
+from hpc_fl.tables.preprocessing.reencoded import require_same_encoding
 from hpc_fl.tables.preprocessing.training_table import TrainingTable, compare_tables
 from hpc_fl.tables.readers.raw import RawColumn, RawTable
 from hpc_fl.tables.site_files import require_training_rows
@@ -202,6 +203,8 @@ class RawSiteTables:
     def prepared(self, recipe: Preprocessor) -> LocalData:
         """Apply the preprocessing ``recipe`` to this site's tables, and return samples and warnings."""
         recipe = recipe.for_site(self.rules)
+        for table in self.tables.values():
+            require_same_encoding(recipe, table, self.rules.encoding)
         return self._with_notes(*self._checked_samples(recipe), recipe)
 
     def _samples(self, recipe: Preprocessor) -> LocalData:

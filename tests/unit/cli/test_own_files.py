@@ -62,9 +62,7 @@ def test_a_new_run_refuses_a_folder_with_any_file_that_a_run_has_written():
     assert {"model.safetensors", "report.html", "trace.json", "topology.json", "preparation.json"} < names
     for name in [*names, "lock.json", "pytorch_model.bin"]:
         put(f"for-{name}/{name}")
-        for option in (
-            ("", "--resume") if name not in ("config.yaml", "metrics.jsonl", "checkpoints") else [""]
-        ):
+        for option in ("", "--resume"):
             assert_refused(f"train my.yaml --run-dir for-{name} {option}", f"(holds |/){name}")
 
 

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 import hpc_fl
-from hpc_fl import data
+from hpc_fl import data, tables
 from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.cli import app
 from hpc_fl.comm.launch.hosts import read_hostfile
@@ -57,7 +57,7 @@ READERS = {
     "trace.txt": ("1 2\r\n3\N{NO-BREAK SPACE}4\r\n", read_trace),
     "leaf.json": (f"\r\n{LEAF}", read_leaf),
     "corpus.txt": ("a\r\né" * 50, lambda path: data.text(str(path), length=4).train.text_bytes),
-    "table.csv": ("a,y\r\n1 €,0\r\n2 €,1\r\n", lambda path: data.files(str(path), holdout=0).notes),
+    "table.csv": ("a,y\r\n1 €,0\r\n2 €,1\r\n", lambda path: tables.files(str(path), holdout=0).notes),
 }
 
 
@@ -83,7 +83,7 @@ def test_a_reader_takes_utf8_and_names_the_line_of_anything_else(name, tmp_path)
 @pytest.mark.parametrize("named", [None, "cp1251"])
 def test_wide_text_that_is_valid_in_another_encoding_is_an_error(text, encoding, named, tmp_path):
     (path := tmp_path / "a.csv").write_bytes(text.encode(encoding))
-    for read in (data.files, data.text):
+    for read in (tables.files, data.text):
         with pytest.raises(DataError, match=r"line 1 has zero bytes.*data\.encoding"):
             read(str(path), encoding=named)
 
@@ -96,7 +96,7 @@ def test_a_stray_zero_is_text(tmp_path):
 def test_the_line_is_named_far_into_a_table(tmp_path):
     (path := tmp_path / "a.csv").write_bytes(b"a,y\n" + b"1,0\n" * 600_000 + b"\xf8,1\n")
     with pytest.raises(DataError, match=r"line 600002 is not UTF-8.*data\.encoding"):
-        data.files(str(path))
+        tables.files(str(path))
 
 
 @pytest.mark.parametrize("encoding", OTHER_ENCODINGS)
@@ -118,7 +118,7 @@ def test_an_unknown_encoding_is_an_error(name, tmp_path):
         hpc_fl.make_config({"data": {"name": "text", "encoding": name}})
     (path := tmp_path / "a.csv").write_bytes(TABLE.encode("cp1250"))
     with pytest.raises(DataError, match=f"got '{name}', expected"):
-        data.files(str(path), encoding=name)
+        tables.files(str(path), encoding=name)
 
 
 @pytest.mark.parametrize(
@@ -164,3 +164,14 @@ def test_a_resumed_run_may_name_the_encoding(tmp_path):
     train(table, run, "rounds=4", "data.encoding=cp1250", resume=True)
     assert RunDir(run).kept_config().data.encoding == "cp1250"
     assert (score(RunDir(run), table).values == score(RunDir(whole), table, encoding="cp1250").values).all()
+
+
+@pytest.mark.parametrize(("saved_as", "named"), [("cp1250", "cp1250"), ("utf-8", "null")])
+def test_a_resume_refuses_categories_that_it_has_learned_in_another_encoding(saved_as, named, tmp_path):
+    (table := tmp_path / "a.csv").write_bytes(TABLE.encode("cp1250"))
+    train(table, run := tmp_path / "run", "data.encoding=cp1252")
+    table.write_bytes(TABLE.encode(saved_as))
+    with pytest.raises(DataError, match=r"has learned as .* data\.encoding=cp1252"):
+        train(table, run, "rounds=4", f"data.encoding={named}", resume=True)
+    table.write_bytes(TABLE.encode("cp1250"))
+    train(table, run, "rounds=4", resume=True)
