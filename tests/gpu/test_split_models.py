@@ -16,6 +16,7 @@ from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.multidevice import parts_of
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import split
@@ -240,7 +241,7 @@ def test_a_split_that_saves_less_memory_than_expected_warns(tmp_path, parallel, 
         return nn.Sequential(nn.Linear(5, 256), layer(), layer(), nn.Linear(256, 3))
 
     site = Session(config(parallel=parallel), solo(), model=build, run_dir=tmp_path / "run").context
-    assert warning in " ".join(site.remarks())
+    assert warning in " ".join(run_notices(site))
 
 
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])

@@ -10,6 +10,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
@@ -130,7 +131,7 @@ def test_a_factory_that_cannot_be_deferred_trains_with_a_warning(tmp_path):
 )
 def test_shards_that_cannot_act_are_reported(tmp_path, settings, reason):
     site = Session(config(parallel={"shards": 2}, **settings), solo(), run_dir=tmp_path / "run").context
-    (warning,) = (line for line in site.remarks() if "parallel.shards has no effect" in line)
+    (warning,) = (line for line in run_notices(site) if "parallel.shards has no effect" in line)
     assert reason in warning
 
 

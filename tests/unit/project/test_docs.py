@@ -23,7 +23,7 @@ import hpc_fl
 from hpc_fl import bench
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
-from hpc_fl.engine.rundir import _CHANGEABLE_ON_RESUME
+from hpc_fl.engine.resumed_config import _CHANGEABLE_ON_RESUME
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 FOLDER_PAGES: Final = [ROOT / folder / "README.md" for folder in ("kernels", "scripts", "slurm", "tests")]

@@ -13,6 +13,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import torch_names
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models import hidden_matrices, mlp, transformer
@@ -86,7 +87,7 @@ def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     assert torch.equal(params_of(parts), params_of(whole))
     kept = whole.context.executor.optimizers[0]
     assert {name for name in kept if name.startswith("0.")} == {"0.momentum_buffer"}
-    (line,) = [line for line in whole.context.remarks() if "keep_optimizer" in line]
+    (line,) = [line for line in run_notices(whole.context) if "keep_optimizer" in line]
     numbers = sum(tensor.numel() for tensor in kept.values() if tensor.dim())
     assert f"{format_bytes(4 * 6 * numbers)} for 6 parties" in line
 

@@ -10,6 +10,7 @@ from hpc_fl.core.telemetry.jsonl import JsonlSink
 from hpc_fl.core.telemetry.log import LoggingSink
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.assemble import make_context
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session import make_sinks, write_beginning
 
@@ -33,7 +34,7 @@ def test_notices_name_the_dtype_and_an_idle_codec() -> None:
     context = make_context(
         config(exchange={"codec": "onebit"}, training={"dtype": "bfloat16"}), solo(), Spans()
     )
-    dtype, alone = context.remarks()
+    dtype, alone = run_notices(context)
     assert "the model's parameters are bfloat16" in dtype
     assert "onebit encodes nothing" in alone
 

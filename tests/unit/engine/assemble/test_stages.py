@@ -213,7 +213,7 @@ def test_options_incompatible_with_stages_are_rejected(changes: dict[str, Any], 
 def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path):
     chosen = config(**SMALL, exchange={"aggregator": aggregator}, parallel={"party_ranks": 2})
     remarks = run_ranks(
-        2, lambda ranks: list(Session(chosen, ranks, run_dir=tmp_path / "run").context.remarks())
+        2, lambda ranks: list(run_notices(Session(chosen, ranks, run_dir=tmp_path / "run").context))
     )
     assert any("each rank's layers separately" in line for line in remarks[0]) == warns
 

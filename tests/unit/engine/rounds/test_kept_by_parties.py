@@ -14,6 +14,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import Dataset, from_arrays
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.strategies import Decentralised, Strategy
@@ -68,7 +69,7 @@ def test_kept_optimizer_state_is_checkpointed(topology: str | None, tmp_path: Pa
 def test_memory_of_kept_optimizer_state_is_reported(tmp_path: Path) -> None:
     training = {"optimizer": {"name": "Adam", "lr": 0.01}, "keep_optimizer": True, "executor": "loop"}
     session = Session(config(training=training), solo(), run_dir=tmp_path)
-    (line,) = [line for line in session.context.remarks() if "keep_optimizer" in line]
+    (line,) = [line for line in run_notices(session.context) if "keep_optimizer" in line]
     assert "2 numbers per parameter" in line
     assert "6 parties" in line
 

@@ -17,6 +17,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
+from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange, Plain
@@ -155,7 +156,7 @@ def test_rule_that_degenerates_to_the_mean_is_reported(rule: Any, is_mean: bool,
     tree = {"parties": 8, "exchange": {"aggregator": rule}, "partition": "shuffle"}
     session = Session(make_config(tree), solo(), run_dir=tmp_path / "run")
     assert is_mean == any(
-        "a single Byzantine party can corrupt" in note for note in session.context.remarks()
+        "a single Byzantine party can corrupt" in note for note in run_notices(session.context)
     )
 
 
