@@ -98,7 +98,8 @@ def rearrange(layout: Layout, state: _Tensors) -> Tensor:
         return state[layout]
     if "cat" in layout:
         parts = [rearrange(part, state) for part in layout["cat"]]
-        blank = torch.cat([torch.empty(part.shape, device="meta") for part in parts], layout["dim"])
+        blanks = [torch.empty(part.shape, dtype=part.dtype, device="meta") for part in parts]
+        blank = torch.cat(blanks, layout["dim"])
         return _lazy(blank.shape, parts[0].dtype, lambda: torch.cat(list(map(_read, parts)), layout["dim"]))
 
     base = rearrange(layout["view"], state)

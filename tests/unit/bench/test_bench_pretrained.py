@@ -175,7 +175,7 @@ def test_bad_options_fail_before_any_job(fake_ranks, monkeypatch, options, messa
 
 def test_without_transformers_the_error_says_what_to_install(monkeypatch):
     monkeypatch.setattr(pretrained, "find_spec", lambda _: None)
-    with pytest.raises(HpcFlError, match="bench pretrained needs the package transformers: pip install"):
+    with pytest.raises(HpcFlError, match="pretrained needs the package transformers: pip install"):
         records_of(model=TINY, links="shared")
 
 

@@ -303,7 +303,7 @@ def test_spectral_normalisation_trains_with_the_rule_from_the_manual(tmp_path):
 
 def test_a_resume_keeps_the_function(tmp_path):
     train(tmp_path, "rounds=1", evaluate=score)
-    with pytest.raises(ConfigError, match=r"evaluate\.function: got None"):
+    with pytest.raises(ConfigError, match=r"Pass the same evaluate="):
         train(tmp_path, resume=True)
 
 

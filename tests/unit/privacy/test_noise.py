@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, params_of, run
+from support.folders import as_killed_before_first_checkpoint
 from typer.testing import CliRunner
 
 from hpc_fl.cli import app
@@ -127,7 +128,7 @@ def test_a_budget_ends_the_run_and_is_not_renewed(tmp_path: Path) -> None:
     again = run(solo(), tmp_path / "run", resume=True, **changes)
     assert again.federation.round < allowed
     # Nor is it renewed where the run died before its first checkpoint.
-    (tmp_path / "run" / "checkpoints").rename(tmp_path / "all lost")
+    as_killed_before_first_checkpoint(tmp_path / "run")
     assert run(solo(), tmp_path / "run", resume=True, **changes).federation.round == 0
 
 

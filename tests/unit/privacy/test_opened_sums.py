@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from site_runs import flat, recorded_messages, train_sites, write_tables
+from support.folders import as_killed_before_first_checkpoint
 
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import PrivacyError
@@ -55,6 +56,8 @@ def home(finished: tuple[Path, torch.Tensor], tmp_path: Path) -> Path:
 def remove_newest_checkpoints(home: Path) -> None:
     for folder in home.glob("run/*/checkpoints"):
         shutil.rmtree(max(path for path in folder.iterdir() if path.name[-1].isdigit()))
+        if not any(folder.glob("round-*")):
+            as_killed_before_first_checkpoint(folder.parent)
 
 
 def remove(home: Path, pattern: str) -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 from laws.training_laws import config, run
+from support.folders import as_killed_before_first_checkpoint
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -97,7 +98,7 @@ def test_rounds_after_the_checkpoint_stay_charged_after_a_crash(lost, tmp_path, 
 
 def test_a_run_whose_account_is_lost_everywhere_does_not_resume(tmp_path):
     run(solo(), tmp_path, **CENTRAL, rounds=2)
-    shutil.rmtree(tmp_path / "checkpoints")
+    as_killed_before_first_checkpoint(tmp_path)
     (tmp_path / "privacy.json").unlink()
     with pytest.raises(CheckpointError, match="budget that this run has spent is unknown"):
         run(solo(), tmp_path, resume=True, **CENTRAL, rounds=9)
@@ -105,7 +106,7 @@ def test_a_run_whose_account_is_lost_everywhere_does_not_resume(tmp_path):
 
 def as_older_release(folder):
     """Remove what the releases before privacy.json did not write."""
-    shutil.rmtree(folder / "checkpoints")
+    as_killed_before_first_checkpoint(folder)
     (folder / "privacy.json").unlink()
     versions = json.loads((folder / "versions.json").read_text())
     del versions["format"]

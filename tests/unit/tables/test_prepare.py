@@ -29,6 +29,7 @@ from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.sites.export.apply import Predictions, score, write_scores
 from hpc_fl.tables.preprocessing.categories import sorted_categories
+from hpc_fl.tables.readers.raw import RawColumn, RawTable
 from hpc_fl.training.evaluation.binary_metrics import BinaryRows, scores
 
 SITES = ("mayo", "charite", "hug")
@@ -396,7 +397,8 @@ def test_binary_classification_reports_auroc_and_related_metrics(tmp_path: Path)
 
         def rank(transport: Transport, balance: bool = balance) -> None:
             own = {"name": "files", "local": True, "train": str(tmp_path / f"{SITES[transport.rank]}.csv")}
-            tree: dict[str, Any] = {"data": own | {"target": "outcome"}, "model": "logistic", "rounds": 8}
+            own |= {"target": "outcome", "encoding": ENCODINGS[transport.rank]}
+            tree: dict[str, Any] = {"data": own, "model": "logistic", "rounds": 8}
             tree |= {"telemetry": QUIET | {"report": True}, "training": {"balance_classes": balance}}
             Session(make_config(tree), transport, run_dir=tmp_path / f"run{balance}").run()
 
@@ -512,12 +514,12 @@ def test_unshared_categories_and_unfamiliar_new_values_get_warnings(tmp_path: Pa
     said = "\n".join(note for note in made.notes if note.startswith("warning"))
     assert "warning: 0: 'sex' has f where other tables have w" in said
     assert "'y'" not in said
-    new = data.tables.RawTable(
+    new = RawTable(
         (
-            data.tables.raw.RawColumn("age", "number", np.array([365.0 * 50, np.nan])),
-            data.tables.raw.RawColumn("sex", "text", np.array([0.0, 1.0]), ("d", "m")),
+            RawColumn("age", "number", np.array([365.0 * 50, np.nan])),
+            RawColumn("sex", "text", np.array([0.0, 1.0]), ("d", "m")),
         ),
-        data.tables.raw.RawColumn("y", "number", np.zeros(2)),
+        RawColumn("y", "number", np.zeros(2)),
     )
     units, words = recipe.strange(new)
     assert "'age': the median is 1.825e+04" in units

@@ -9,6 +9,7 @@ from hpc_fl.collectives.cost import CANDIDATES
 from hpc_fl.collectives.messages import Link
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression.four_bits import short_name
+from hpc_fl.engine.assemble.description import describe_run
 from hpc_fl.engine.assemble.exchanges import auto_codec
 
 SLOW = 1e3
@@ -34,7 +35,7 @@ def test_on_a_slow_network_auto_is_the_run_of_fourbit(train):
     named = train("named", SLOW, codec="fourbit")
     assert chosen.context.config == named.context.config
     assert torch.equal(params_of(chosen), params_of(named))
-    assert chosen.context.facts()["codec"].count("fourbit") == 1
+    assert describe_run(chosen.context)["codec"].count("fourbit") == 1
 
 
 @pytest.mark.parametrize(
