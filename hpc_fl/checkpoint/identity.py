@@ -114,19 +114,14 @@ class StoredTensors(NamedTuple):
 
     Attributes:
         shared: The names in the flat vector. Formats 1 and 2 record none.
-        constant: The names of the frozen parameters and constant buffers. Formats up to 6 record none.
     """
 
     shared: list[str]
-    constant: list[str]
 
     def shared_among(self, names: Collection[str]) -> frozenset[str]:
         """Return those of the module's tensor ``names`` that are in the flat vector."""
-        return _among(names, self.shared)
-
-    def constant_among(self, names: Collection[str]) -> frozenset[str]:
-        """Return those of the module's tensor ``names`` that are frozen or constant."""
-        return _among(names, self.constant)
+        shared = set(self.shared)
+        return frozenset(name for name in names if _plain(name) in shared)
 
 
 def stored_tensors(root: Path, meta: Mapping[str, Any]) -> StoredTensors | None:
@@ -141,8 +136,8 @@ def stored_tensors(root: Path, meta: Mapping[str, Any]) -> StoredTensors | None:
         return None
     if _KEY in meta:
         identity = _stored_identity(meta[_KEY], round_)
-        return StoredTensors(list(identity.trained), list(identity.frozen))
-    return StoredTensors([_plain(name) for name, _ in meta.get("layout") or ()], [])
+        return StoredTensors(list(identity.trained))
+    return StoredTensors([_plain(name) for name, _ in meta.get("layout") or ()])
 
 
 class StoredFrozen:
@@ -329,11 +324,6 @@ def _same(stored: Digest, now: Digest) -> bool:
         return stored == now
     tolerance = _BUFFER_TOLERANCE * stored[0]  # relative to the sum of the buffer's magnitudes
     return all(isclose(old, new, abs_tol=tolerance) for old, new in zip(stored, now, strict=True))
-
-
-def _among(names: Collection[str], stored: Collection[str]) -> frozenset[str]:
-    stored = set(stored)
-    return frozenset(name for name in names if _plain(name) in stored)
 
 
 def _plain(name: str) -> str:

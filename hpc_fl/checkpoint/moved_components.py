@@ -24,6 +24,7 @@ _NAMES: Final = {
     "training.cohort:Drawn": "training.cohort:RandomCohort",
     "training.cohort:Listed": "training.cohort:FixedCohort",
     "training.objectives.losses:Balanced": "training.objectives.losses:BalancedCrossEntropy",
+    "training.optim:warmup_cosine": "training.lr_schedule:warmup_cosine",
 }
 """The components that have also left their module, or have another name."""
 _REFERENCE: Final = re.compile(r"hpc_fl\.([\w.]+):([\w.]+)")

@@ -234,7 +234,8 @@ class ExchangeSection(Section):
             return validate(given)
         defaults = GOSSIP.options(str(codec.get("name")), codec)
         section = validate(given | {"codec": defaults | codec})
-        return section.model_copy(update={"codec": section.codec.with_defaults(defaults)})
+        section.codec.model_fields_set.difference_update(defaults)  # They yield to a resumed run's values.
+        return section
 
     @field_validator("codec")
     @classmethod

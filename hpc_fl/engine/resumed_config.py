@@ -132,7 +132,9 @@ def _filled(value: object, requested: Any, stored: Any) -> Any:
 def _kept_choices(config: Config, filled: dict[str, Any]) -> list[str]:
     """Return the stored settings in ``filled`` that a user may have left out in order to change them."""
     asked = config.model_dump(mode="json")
-    sections = ("rounds", "max_failed_rounds", "stop", "accept", "checkpoint", "telemetry", "trace")
+    sections = ["rounds", "max_failed_rounds", "stop", "accept", "checkpoint", "trace"]
+    if not config.data.local:  # Otherwise each site's own settings replace the stored ones.
+        sections.append("telemetry")
     before, after = (leaves({key: tree[key] for key in sections}) for tree in (asked, filled))
     return [f"{key}={value}" for key, value in after.items() if value != before.get(key)]
 

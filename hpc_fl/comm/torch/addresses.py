@@ -13,6 +13,7 @@ import struct
 from contextlib import suppress
 from functools import cache
 from ipaddress import ip_address
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -45,10 +46,12 @@ def own_addresses() -> list[tuple[str, str]]:
 
     IPv4 comes first. Link-local IPv6 addresses are excluded, because each host writes them differently.
     """
-    up = {name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")}
+    down = {name for name, stats in psutil.net_if_stats().items() if "up" not in stats.flags.split(",")}
+    indices = {name: index for index, name in socket.if_nameindex()}
     by_interface = psutil.net_if_addrs()
-    # An alias such as eth0:1 has the state and the index of its interface.
-    names = sorted((name for name in by_interface if name.partition(":")[0] in up), key=socket.if_nametoindex)
+    # An alias such as eth0:1 has the state and the index of its interface. Other labels come last.
+    names = [name for name in by_interface if name.partition(":")[0] not in down]
+    names.sort(key=lambda name: indices.get(name.partition(":")[0], inf))
     addresses = []
     for family in (socket.AF_INET, socket.AF_INET6):
         for name in names:

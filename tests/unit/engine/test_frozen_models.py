@@ -82,6 +82,19 @@ def test_a_frozen_norm_stays_in_evaluation_mode_after_a_resume(training, tmp_pat
     assert keeps_statistics(train(probe, tmp_path, rounds=3, training=training))
 
 
+class HeadOnly(nn.Sequential):
+    def state_dict(self, *args, **kwargs):
+        return {name: value for name, value in super().state_dict(*args, **kwargs).items() if name[0] != "0"}
+
+    def load_state_dict(self, state, **_):
+        return super().load_state_dict(state, strict=False)
+
+
+def test_a_model_whose_state_dict_omits_its_frozen_norm_resumes(tmp_path):
+    train(lambda: HeadOnly(*probe()), tmp_path)
+    assert keeps_statistics(train(lambda: HeadOnly(*probe()), tmp_path, rounds=3))
+
+
 def blocks(frozen=0, base=0.0, wide=False, table=1.0):
     model = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 3))
     model[frozen].requires_grad_(False).weight.data[2, 3] += base

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 BUILD_WHEEL = "from setuptools import build_meta; build_meta.build_wheel('dist')"
 REDUCED = {
     "kernels": ["n=2000", "times=1", "peers=0", "only=1-bit"],
-    "collectives": ["n=1000", "times=1", "warmup=1", "peers=0", "schemes=dense,fourbit"],
+    "collectives": ["n=4000", "times=1", "warmup=1", "peers=0", "schemes=dense,fourbit"],
     "scaling": ["parties=100", "cohort=10", "rounds=2"],
     "predict": ["points=2:1gbit"],
 }

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
 from inspect import signature
@@ -222,7 +221,7 @@ def make_module(
             trainable = before.tensors.shared_among(trainable)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if holds_norms:
-            hold_frozen_norms(module, exempt=_without_constants(config, module, before.tensors))
+            hold_frozen_norms(module, exempt=_with_shared_buffers(module, before.tensors))
         keep_resident(module, room or {})
         if deferred and choose_split(config).kind is SplitKind.UNTRACED:
             start_lending(module, largest_layer_bytes(module, config.parallel.total))
@@ -256,22 +255,14 @@ def make_module(
     return replace(tried, shared_shapes=shapes, fallback=fallback, restore_kernels=factory.restore_kernels)
 
 
-def _without_constants(config: Config, module: nn.Module, stored: StoredTensors | None) -> list[nn.Module]:
-    """Return the layers that have buffers, but no constant one in a checkpoint. The run has trained them."""
+def _with_shared_buffers(module: nn.Module, stored: StoredTensors | None) -> list[nn.Module]:
+    """Return the layers whose buffers a checkpoint shares, which shows that the run has trained them."""
     if stored is None:
         return []
-    constants = stored.constant_among(dict(module.named_buffers()))
-    layers = []
-    for prefix, layer in module.named_modules():
-        # A checkpoint says nothing about a non-persistent buffer, or about one that has a rule.
-        recorded = []
-        for name, _ in layer.named_buffers(prefix, recurse=False):
-            is_persistent = name.rpartition(".")[2] not in layer._non_persistent_buffers_set
-            if is_persistent and not any(fnmatchcase(name, pattern) for pattern in config.training.buffers):
-                recorded.append(name)
-        if recorded and constants.isdisjoint(recorded):
-            layers.append(layer)
-    return layers
+    if not stored.shared:  # Formats 1 and 2 record no names, and their runs trained all layers.
+        return list(module.modules())
+    names = stored.shared_among(dict(module.named_buffers()))
+    return [module.get_submodule(name.rpartition(".")[0]) for name in names]
 
 
 def _without_freezing_by_trial(tried: BuiltModule, trainable: frozenset[str]) -> BuiltModule:
