@@ -118,7 +118,7 @@ CASES: Final[dict[str, AuditCase]] = {
     },
     **{f"dp_sgd/{name}": _sample_level("shuffle", strategy=name) for name in ("fedsgd", "fednova")},
     "dp_sgd/scaffold": _sample_level("shuffle", strategy={"name": "scaffold", "option": 2}),
-    "dp_sgd/lbfgs": _sample_level("shuffle", {"name": "LBFGS", "max_iter": 2, "history_size": 1}),
+    "dp_sgd/lbfgs": _sample_level("shuffle", {"name": "LBFGS", "lr": 0.1, "max_iter": 2, "history_size": 1}),
     "dp_sgd/push": _sample_level("shuffle", pace={"name": "asynchronous", "push": 2}, **_BUFFERED),
     "party/local": _party_level("local"),
     "party/central": _party_level("central"),

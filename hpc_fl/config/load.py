@@ -17,7 +17,6 @@ from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import Custom, expand, name_of, sections_in
 from hpc_fl.config.stored import upgrade_config
-from hpc_fl.config.surprises import surprising_rates
 from hpc_fl.config.torch_names import then_allowed
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.config.yaml_loader import read_value
@@ -139,14 +138,10 @@ def dump_config(config: Config) -> str:
 
 
 def dump_settings(config: Config) -> str:
-    """Serialise a configuration for a later job, without the defaults that it may replace or warn of."""
+    """Serialise a configuration for a later job, without the defaults that it may replace."""
     # The user's own data may decide the partition and the number of parties, unless those are written out.
     open_keys = unset_division(config) if isinstance(config.data, Custom) else ()
-    tree = config.model_dump(mode="json", exclude=set(open_keys))
-    # A learning rate that is written out would count as the user's choice, and silence the warning.
-    for key in surprising_rates(config):
-        del tree["training"][key]["lr"]
-    return _dump(tree)
+    return _dump(config.model_dump(mode="json", exclude=set(open_keys)))
 
 
 def _dump(tree: Mapping[str, Any]) -> str:

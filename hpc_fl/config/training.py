@@ -10,7 +10,7 @@ from pydantic import BeforeValidator, ConfigDict, Field, model_serializer, model
 from hpc_fl.config.functions import FUNCTION_NAME
 from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
-from hpc_fl.config.torch_names import CYCLIC_SCHEDULES, FUNCTION_ARGUMENTS, check_options
+from hpc_fl.config.torch_names import CYCLIC_SCHEDULES, FUNCTION_ARGUMENTS, check_options, default_rate
 from hpc_fl.config.yaml_loader import AnyValue
 from hpc_fl.core.limits import Count, Depth, Extent, Fraction, Margin, Positive, Share, Steps
 
@@ -118,12 +118,19 @@ class Optimizer(_OfTorch):
     """``torch.optim.<name>``.
 
     Attributes:
-        lr: The step size (learning rate).
+        lr: The step size (learning rate). Every optimiser but SGD has torch's own default.
     """
 
     module = "torch.optim"
     name: str = "SGD"
     lr: Positive = 0.1
+
+    @model_validator(mode="after")
+    def _with_torchs_rate(self) -> Self:
+        if self.name != "SGD" and "lr" not in self.model_fields_set:
+            # The rate still counts as unset, so that a resumed run keeps its stored one.
+            vars(self)["lr"] = default_rate(self.name)
+        return self
 
 
 class OptimizerRest(Optimizer):

@@ -12,8 +12,8 @@ from hpc_fl.cli.sweep import load_runs
 from hpc_fl.cluster.slurm.sweep import read_sweep
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import load_config, make_config, torch_names
-from hpc_fl.config.load import dump_settings
 from hpc_fl.config.surprises import setting_warnings
+from hpc_fl.config.training import Optimizer, OptimizerRest
 
 STUDY = {
     "data": {"name": "synthetic", "samples": 77},
@@ -57,25 +57,26 @@ def test_another_name_lists_the_keys_that_are_not_set_again(key):
 def test_a_name_replaces_only_the_section_whose_keys_do_not_fit(names):
     tree = {"training": {"optimizer": {"momentum": 0.9}}, "partition": {"alpha": 0.05}}
     found = make_config(tree, [*names.split(), "partition=dirichlet"])
-    assert (found.training.optimizer.options(), found.partition.alpha) == ({"lr": 0.1}, 0.05)
+    assert found.training.optimizer.options() == {"lr": 0.001 if "Adam" in names else 0.1}
+    assert found.partition.alpha == 0.05
     assert "drops training.optimizer.momentum=0.9" in found.origin.warnings[0]
 
 
 def test_a_sweep_keeps_the_files_keys_and_lists_each_loss_once(tmp_path, capsys):
     (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(STUDY))
     runs = load_runs(read_sweep("seed=0,1 training.optimizer=AdamW,Adam"), [str(file)], None, resume=False)
-    assert [run.training.optimizer.lr for run in runs.values()] == [0.003, 0.1] * 2
+    assert [run.training.optimizer.lr for run in runs.values()] == [0.003, 0.001] * 2
     assert capsys.readouterr().err.count("Adam drops training.optimizer.lr=0.003") == 1
-    submitted = [yaml.safe_load(dump_settings(run)) for run in runs.values()]
-    assert ["default of 0.001" in warnings_of(tree) for tree in submitted] == [False, True] * 2
     assert "drops strategy.mu=0.5" in CliRunner().invoke(app, ["config", str(file), "strategy=fedavg"]).stderr
 
 
 @pytest.mark.parametrize("name", sorted(torch_names._optimizers().keys() - {"SGD"}))
-def test_an_optimiser_without_a_rate_warns_with_torchs_own(name):
+def test_an_optimiser_without_a_rate_has_torchs_own(name):
     rate = getattr(torch.optim, name)([torch.zeros(1, 1)]).defaults["lr"]
-    assert f"torch's default of {rate:g}." in warnings_of({}, f"training.optimizer={name}")
-    assert not warnings_of({}, f"training.optimizer={name}", "training.optimizer.lr=0.1")
+    assert load_config(None, [f"training.optimizer={name}"]).training.optimizer.lr == rate
+    assert Optimizer(name=name).lr == OptimizerRest(name=name).lr == rate
+    assert Optimizer(name=name, lr=0.1).lr == 0.1
+    assert not warnings_of({}, f"training.optimizer={name}")
 
 
 def test_a_run_records_the_keys_that_were_dropped(tmp_path):

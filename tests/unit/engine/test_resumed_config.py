@@ -31,6 +31,7 @@ def stored(folder, *settings):
         ([], ["training.optimizer.lr=0.3", "training.optimizer.momentum=0.5", "seed=3", "parties=4"]),
         ([], ["strategy=fedprox", "exchange.codec=fourbit", "partition=shuffle"]),
         (["strategy=fedadam"], ["strategy.lr=0.3"]),
+        (["training.optimizer=Adam"], ["training.optimizer.lr=0.1"]),
         (["exchange.codec=onebit"], ["exchange.codec.block=null"]),
         (["exchange.codec=onebit", RING], ["exchange.codec.block=128"]),
         (["exchange.codec=topk", RING], ["exchange.codec.ratio=0.01", "exchange.gossip.method=choco"]),

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import dataclass
+from inspect import signature
 
 import torch
 from drawn_tasks import LOSSES, MODELS
@@ -28,6 +29,12 @@ OPTIMIZERS = {
 RATES = {"SGD": 0.1, "ASGD": 0.1, "Adadelta": 0.8, "LBFGS": 0.1, "RAdam": 0.05, "RMSprop": 0.003}
 WITHOUT_MOMENTUM = ("ASGD", "Adadelta", "Adafactor", "Adagrad", "LBFGS", "Rprop")
 ABSOLUTE_RATES = ("eta_min", "base_lr", "max_lr")
+
+
+def rate_of(optimizer):
+    """Return the rate of an optimiser's section. The default is torch's, except for SGD."""
+    torchs = signature(getattr(torch.optim, optimizer["name"])).parameters["lr"].default
+    return optimizer.get("lr", 0.1 if optimizer["name"] == "SGD" else torchs)
 
 
 def slowing(step):
@@ -200,10 +207,8 @@ def predicted_warnings(run):
     groups = list(run.training.get("optimizer_groups", {}).values())
     if optimizer["name"] == "Muon":
         groups.append(run.training.get("optimizer_rest", {"lr": 0.001}))
-    has_rates = any(group["lr"] != optimizer.get("lr", 0.1) for group in groups if "lr" in group)
-    rate_matters = has_rates or "max_lr" not in schedule
+    has_rates = any(group["lr"] != rate_of(optimizer) for group in groups if "lr" in group)
     return {
-        "torch's default": "lr" not in optimizer and optimizer["name"] != "SGD" and rate_matters,
         "times the scheduled rate": has_rates and any(key in schedule for key in ABSOLUTE_RATES),
         "does not cycle the momentum": run.cycles_momentum and run.training["executor"] == "hogwild",
     }

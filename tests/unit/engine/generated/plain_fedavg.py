@@ -7,7 +7,7 @@ from itertools import count, islice
 from pkgutil import resolve_name
 
 import torch
-from drawn_runs import ABSOLUTE_RATES
+from drawn_runs import ABSOLUTE_RATES, rate_of
 from drawn_tasks import LOSSES, MODELS
 from torch.nn import functional as F  # noqa: N812
 
@@ -17,7 +17,7 @@ def make_optimizers(run, model):
     training = run.training
     groups = {}
     for name, parameter in model.named_parameters():
-        options = {"lr": 0.1} | training["optimizer"]
+        options = {"lr": rate_of(training["optimizer"])} | training["optimizer"]
         if options["name"] == "Muon" and name not in MODELS[run.model].hidden:
             options = dict(training.get("optimizer_rest", {"name": "AdamW", "lr": 0.001}))
         for pattern, changes in training.get("optimizer_groups", {}).items():
@@ -43,7 +43,7 @@ def make_scheduler(run, optimizer):
         return torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
     for key, value in options.items():
         if key in ABSOLUTE_RATES:  # The manual says that groups keep the ratio of their rates.
-            options[key] *= optimizer.defaults["lr"] / run.training["optimizer"].get("lr", 0.1)
+            options[key] *= optimizer.defaults["lr"] / rate_of(run.training["optimizer"])
         elif isinstance(value, str) and ":" in value:
             options[key] = resolve_name(value)
     if run.cycles_momentum and run.training["executor"] == "hogwild":
