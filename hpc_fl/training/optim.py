@@ -237,13 +237,13 @@ class OptimizerSpec:
     def _grouped(self, parameters: Sequence[Tensor], names: Iterable[str], lr: float) -> list[dict[str, Any]]:
         """Return torch's parameter groups, one for each distinct set of options.
 
-        A group's ``rate_factor`` is its rate relative to the optimiser's, which :meth:`set_rate` keeps.
+        A group's ``rate_factor`` is its rate relative to the optimiser's, before any schedule.
         """
         groups: dict[str, dict[str, Any]] = {}
         for parameter, name in zip_longest(parameters, names):
             options = {} if name is None else self.options_of(name)
             factor = options.get("lr", self._base_rate) / self._base_rate
-            group = options | {"params": [], "lr": lr * factor, "rate_factor": factor}
+            group = options | {"params": [], "lr": self._rate_of_group(lr, factor), "rate_factor": factor}
             groups.setdefault(repr(options), group)["params"].append(parameter)
         return list(groups.values())
 
@@ -314,7 +314,10 @@ class OptimizerSpec:
         if self.schedule is not None:
             groups = _groups_of(stepper)
             lr = self.learning_rate(round_, step)
-            rates = [lr * group["rate_factor"] for group in groups] if self.groups else self._group_rates(lr)
+            if self.groups:
+                rates = tuple(self._rate_of_group(lr, group["rate_factor"]) for group in groups)
+            else:
+                rates = self._group_rates(lr)
             for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
 
@@ -330,8 +333,26 @@ class OptimizerSpec:
                 group["momentum"] = momentum
 
     def _group_rates(self, lr: float) -> tuple[float, ...]:
-        """Return ``lr``, followed by the proportionally scaled rate of ``rest`` if there is one."""
-        return (lr,) if self.rest is None else (lr, self.rest._base_rate * (lr / self._base_rate))
+        """Return ``lr``, followed by the corresponding rate of ``rest`` if there is one."""
+        if self.rest is None:
+            return (lr,)
+        if self._floor:
+            return lr, self._rate_of_group(lr, self.rest._base_rate / self._base_rate)
+        return lr, self.rest._base_rate * (lr / self._base_rate)
+
+    def _rate_of_group(self, lr: float, factor: float) -> float:
+        """Return the rate at the scheduled ``lr`` of a group that began at ``factor`` times the base rate."""
+        if not self._floor or factor == 1:
+            return lr * factor
+        # Torch anneals each group from its own rate to the same floor.
+        remaining = (lr - self._floor) / (self._base_rate - self._floor)
+        return self._floor + remaining * (factor * self._base_rate - self._floor)
+
+    @cached_property
+    def _floor(self) -> float:
+        """The ``eta_min`` of a cosine schedule that changes the base rate, or else 0."""
+        floor = float(self.schedule_options.get("eta_min", 0.0))
+        return 0.0 if floor == self._base_rate else floor
 
     def reach(self, steps: int, round_: int = 0) -> float:
         """Return the effective number of steps, as FedNova and SCAFFOLD need it.

@@ -18,6 +18,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.ambiguous import require_one_reading
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.training import ScheduleSection
 from hpc_fl.core.flat import FlatModel
@@ -237,7 +238,9 @@ def make_context(
         ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
             larger than the number of parties, or the data's preparation leaves noise without an epsilon.
     """
-    if not before.resumed:  # A resumed run keeps its collective, whose residuals are in the checkpoint.
+    if not before.resumed:
+        require_one_reading(asked)
+        # A resumed run keeps its collective, whose residuals are in the checkpoint.
         asked = with_own_codec_collective(asked, world.size)
     if asked.mode is Mode.VERTICAL and not before.resumed:  # The sites would first compare their ids.
         require_guarantee(asked, [VERTICAL_NO_BOUND])

@@ -28,7 +28,7 @@ OPTIMIZERS = {
 """The options that a draw may set, with their values."""
 RATES = {"SGD": 0.1, "ASGD": 0.1, "Adadelta": 0.8, "LBFGS": 0.1, "RAdam": 0.05, "RMSprop": 0.003}
 WITHOUT_MOMENTUM = ("ASGD", "Adadelta", "Adafactor", "Adagrad", "LBFGS", "Rprop")
-ABSOLUTE_RATES = ("eta_min", "base_lr", "max_lr")
+ABSOLUTE_RATES = ("base_lr", "max_lr")
 
 
 def rate_of(optimizer):
@@ -202,13 +202,6 @@ def predicted_errors(run):
 
 def predicted_warnings(run):
     """Return whether the run must warn, by a phrase of each warning about its settings."""
-    optimizer = run.training["optimizer"]
-    schedule = run.training.get("schedule", {})
-    groups = list(run.training.get("optimizer_groups", {}).values())
-    if optimizer["name"] == "Muon":
-        groups.append(run.training.get("optimizer_rest", {"lr": 0.001}))
-    has_rates = any(group["lr"] != rate_of(optimizer) for group in groups if "lr" in group)
     return {
-        "times the scheduled rate": has_rates and any(key in schedule for key in ABSOLUTE_RATES),
         "does not cycle the momentum": run.cycles_momentum and run.training["executor"] == "hogwild",
     }

@@ -42,7 +42,7 @@ def make_scheduler(run, optimizer):
 
         return torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
     for key, value in options.items():
-        if key in ABSOLUTE_RATES:  # The manual says that groups keep the ratio of their rates.
+        if key in ABSOLUTE_RATES:  # The run accepts that groups keep the ratio of their rates.
             options[key] *= optimizer.defaults["lr"] / rate_of(run.training["optimizer"])
         elif isinstance(value, str) and ":" in value:
             options[key] = resolve_name(value)

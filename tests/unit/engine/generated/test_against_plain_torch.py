@@ -76,6 +76,7 @@ def train(run, model, parties, test, folder):
         "strategy": {"weighting": run.weighting},
         "parties": len(parties),
         "training": run.training,
+        "accept": ["scaled_group_rates"],
         "parallel": run.parallel,
         "comm": {"threads": 1},
         "evaluate": {"every": 2},
