@@ -59,7 +59,7 @@ def _round_seconds(build: Callable[[Task], nn.Module], task: Task, case: str) ->
         "partition": "shuffle",
         "device": "cpu",
         "training": {"batch_size": task.batch_size, "executor": "vmap" if case == "vmap" else "loop"},
-        "parallel": {"stages": 2} if case == "split" else {},
+        "parallel": {"stages": 2, "trace": True} if case == "split" else {},
         "evaluate": {"every": 2, "parties": False},
     }
     with tempfile.TemporaryDirectory() as folder:

@@ -52,7 +52,10 @@ def over_gpus(features: int) -> Iterator[list[Record]]:
     """Compare the larger of two pipeline stages on two GPUs with a single GPU."""
     if gpu := _one_of_two_gpus("gpus"):
         yield _compare(
-            _stack_job(features, "cuda"), {"stages": 2}, (f"2 GPUs ({gpu})", "one GPU"), GPU_TARGET
+            _stack_job(features, "cuda"),
+            {"stages": 2, "trace": True},
+            (f"2 GPUs ({gpu})", "one GPU"),
+            GPU_TARGET,
         )
 
 

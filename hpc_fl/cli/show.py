@@ -166,7 +166,7 @@ def plan(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
 ) -> None:
-    """Predict each device's peak memory, and show the pipeline stages."""
+    """Predict each device's peak memory, and show the stages of a split model."""
     from hpc_fl.engine.assemble import MemoryPlan
     from hpc_fl.parallel.traced.split import host_memory_warning
 

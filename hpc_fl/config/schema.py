@@ -181,7 +181,7 @@ class Parallel(Section):
         shards: How many consecutive devices share each layer of a stage.
         microbatches: The number of parts of a batch. None aims at 25% idle time, if BatchNorm allows.
         trace: Whether the stages replay a trace as a pipeline, or take turns in the model's own forward
-            pass. None takes the trace where the model and the other settings allow one.
+            pass. None takes the trace only if another setting is a pipeline's own.
     """
 
     stages: Parts | None = None
@@ -218,6 +218,16 @@ class Parallel(Section):
             f"parallel.party_ranks: {self.party_ranks}": self.party_ranks > 1,
             f"parallel.microbatches: {self.microbatches}": (self.microbatches or 1) > 1,
             f"parallel.checkpointing: {self.checkpointing}": self.checkpointing != "never",
+        }
+        return next((setting for setting, is_set in settings.items() if is_set), None)
+
+    @property
+    def tunes_pipeline(self) -> str | None:
+        """The first setting of a pipeline that a split without a trace can ignore, or None."""
+        settings = {
+            "parallel.microbatches: 1": self.microbatches == 1,
+            f"parallel.schedule: {self.schedule}": self.schedule != "1f1b",
+            "parallel.deferred_batchnorm: false": not self.deferred_batchnorm,
         }
         return next((setting for setting, is_set in settings.items() if is_set), None)
 

@@ -9,11 +9,10 @@ from hpc_fl.config.schema import RunSchema
 
 
 class SplitKind(Enum):
-    """How a model in several stages is split. ``TRY_TRACE`` goes without a trace if the trace fails."""
+    """How a model in several stages is split."""
 
     TRACED = auto()
     UNTRACED = auto()
-    TRY_TRACE = auto()
 
 
 class SplitChoice(NamedTuple):
@@ -30,19 +29,12 @@ class SplitChoice(NamedTuple):
     conflict: str | None = None
 
 
-def choose_split(config: RunSchema, *, resumed: bool = False) -> SplitChoice:
-    """Return the kind of split for a model in several stages.
-
-    Args:
-        config: The run's configuration.
-        resumed: Whether ``config`` has been completed with what a stored run had chosen.
-    """
+def choose_split(config: RunSchema) -> SplitChoice:
+    """Return the kind of split for a model in several stages. Only a setting selects a trace."""
     parallel = config.parallel
-    if resumed:  # Earlier releases stored the micro-batches that they chose, but not the kind of split.
-        parallel = parallel.model_copy(update={"microbatches": None})
     needs_trace = "parallel.trace: true" if parallel.trace else parallel.needs_trace
     if config.excludes_trace is not None:
         return SplitChoice(SplitKind.UNTRACED, config.excludes_trace, needs_trace)
-    if needs_trace is not None:
-        return SplitChoice(SplitKind.TRACED, needs_trace)
-    return SplitChoice(SplitKind.TRY_TRACE)
+    if setting := needs_trace or parallel.tunes_pipeline:
+        return SplitChoice(SplitKind.TRACED, setting)
+    return SplitChoice(SplitKind.UNTRACED)

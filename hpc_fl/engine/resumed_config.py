@@ -10,9 +10,9 @@ from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import dump_settings
+from hpc_fl.config.schema import Parallel
 from hpc_fl.config.scopes import leaves
 from hpc_fl.config.section import Named
-from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
 from hpc_fl.errors import ConfigError, few
 
@@ -65,7 +65,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
-    requested["parallel"] |= _chosen_split(config, stored["parallel"])
+    requested["parallel"] |= _chosen_split(config, kept.parallel)
     if config.comm.move_parties is None:
         requested["comm"]["move_parties"] = stored["comm"]["move_parties"]
     # The form of the batches may change, so that a run can follow its notice about them.
@@ -171,15 +171,19 @@ def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict
             )
 
 
-def _chosen_split(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
+def _chosen_split(config: Config, stored: Parallel) -> dict[str, Any]:
     """Return the ``stored`` kind of split and its micro-batches, where ``config`` leaves them to the run."""
-    kind = choose_split(config).kind
-    if kind is SplitKind.UNTRACED:
+    if config.excludes_trace is not None:
         return {}
-    chosen = {"microbatches": config.parallel.microbatches or stored["microbatches"]}
-    if kind is SplitKind.TRY_TRACE:
-        chosen["trace"] = stored["trace"]
-    return chosen
+    asked = config.parallel
+    trace = asked.trace
+    if trace is None and asked.needs_trace is None:
+        trace = stored.trace
+        if trace is None and stored.total > 1:  # The releases that stored no kind had only the pipeline.
+            trace = True
+    if not trace and asked.needs_trace is None:
+        return {"trace": trace}
+    return {"trace": trace, "microbatches": asked.microbatches or stored.microbatches}
 
 
 def _kept_exact(stored_every: int | None) -> int | None:

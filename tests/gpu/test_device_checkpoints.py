@@ -40,7 +40,7 @@ def test_saving_and_restoring_allocate_at_most_a_chunk_on_a_device(parallel, tmp
 
 @pytest.mark.parametrize("strategy", ["fedavg", "ensemble"])
 def test_the_result_of_a_split_run_is_an_ordinary_cpu_module(strategy, tmp_path):
-    asked = config(**SETTINGS, strategy=strategy, parallel={"stages": 2})
+    asked = config(**SETTINGS, strategy=strategy, parallel={"stages": 2, "trace": True})
     model = hpc_fl.train(asked, transport=solo(), run_dir=tmp_path).model
     torch.testing.assert_close(
         dict(model.state_dict()), load_file(tmp_path / "model.safetensors"), rtol=0, atol=0

@@ -22,7 +22,9 @@ from hpc_fl.errors import ConfigError
 
 pytestmark = MARKS
 
-SPLIT = GPU | {"parallel": {"stages": 2, "devices": ["cuda:0", "cuda:1"], "balance": "parameters"}}
+SPLIT = GPU | {
+    "parallel": {"stages": 2, "trace": True, "devices": ["cuda:0", "cuda:1"], "balance": "parameters"}
+}
 
 
 @dataclass(frozen=True)

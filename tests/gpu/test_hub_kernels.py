@@ -149,7 +149,9 @@ def test_an_error_of_the_users_train_method_is_not_blamed_on_the_kernels(tmp_pat
 
 
 @pytest.mark.parametrize(
-    "parallel", [{}, {"stages": 2}, {"stages": 2, "trace": False}], ids=["whole", "traced", "untraced"]
+    "parallel",
+    [{}, {"stages": 2, "trace": True}, {"stages": 2, "trace": False}],
+    ids=["whole", "traced", "untraced"],
 )
 def test_the_result_calls_the_kernels_only_on_a_gpu(tmp_path, load, launches, parallel):
     result = tiny_llama.train(tmp_path / "run", load, device="cuda", parallel=parallel)

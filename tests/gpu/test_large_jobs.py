@@ -88,7 +88,12 @@ def test_the_language_example_reaches_the_unsplit_loss_with_four_bits_on_two_ran
         *instruction_example.prepare(tmp_path),
         "exchange.codec=fourbit",
     ]
-    variants = [[], ["parallel.stages=2"], ["--trainer"], ["parallel.stages=2", "--trainer"]]
+    variants = [
+        [],
+        ["parallel.stages=2", "parallel.trace=true"],
+        ["--trainer"],
+        ["parallel.stages=2", "--trainer"],
+    ]
     calls = [",".join([*words, *more, f"--run-dir=run{place}"]) for place, more in enumerate(variants)]
     runner = jobs.ROOT / "tests" / "released" / "run_examples.py"
     code, output = jobs.mpirun(2, runner, *calls, folder=tmp_path, seconds=600)

@@ -27,7 +27,9 @@ OPTIONS = [
     make_case("hogwild", training={"executor": "hogwild", "clip_norm": 0.1}),
     make_case("svrg", model="logistic", training={"solver": "svrg"}),
     make_case("bfloat16", training={"dtype": "bfloat16", "accumulate": 2}),
-    make_case("stages", training={"clip_norm": 0.1}, parallel={"stages": 2, "balance": "layers"}),
+    make_case(
+        "stages", training={"clip_norm": 0.1}, parallel={"stages": 2, "trace": True, "balance": "layers"}
+    ),
 ]
 
 

@@ -155,7 +155,7 @@ def test_the_rollback_downloads_adams_state_once_and_the_plan_counts_it_on_the_h
     assert MemoryPlan(configured(1, strategy="diloco", optimizer=ADAMW)).buffers.on_host() == 2
 
 
-@pytest.mark.parametrize("parallel", [{}, {"stages": 2}])
+@pytest.mark.parametrize("parallel", [{}, {"stages": 2, "trace": True}])
 def test_the_rollback_copies_of_all_ranks_must_fit_the_host(parallel, tmp_path, monkeypatch, capsys):
     config = configured(2, width=48, strategy="diloco", optimizer=ADAMW, parallel=parallel)
     copy_bytes = 8 * sum(parameter.numel() for parameter in network(48).parameters())

@@ -62,7 +62,11 @@ def waits(folder, data, settings, batches):
         (arrays, "training.executor=hogwild"),
         (dictionaries, "training.autocast=bfloat16"),
         (streams, "training.accumulate=2"),
-        pytest.param(dictionaries, "parallel.stages=2 parallel.balance=layers", marks=pytest.mark.slow),
+        pytest.param(
+            dictionaries,
+            "parallel.stages=2 parallel.trace=true parallel.balance=layers",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_more_batches_add_no_wait(data, settings, tmp_path, monkeypatch):

@@ -49,7 +49,7 @@ def errors_with_a_faulty_last_rank(ranks, work):
 
 @pytest.mark.parametrize(
     ("parallel", "is_local"),
-    [({"stages": 2}, False), ({"shards": 2}, False), ({"stages": 2, "trace": False}, True)],
+    [({"stages": 2, "trace": True}, False), ({"shards": 2}, False), ({"stages": 2, "trace": False}, True)],
 )
 def test_every_rank_of_a_run_ends_with_the_fault_of_one(parallel, is_local, tmp_path):
     parallel = parallel | {"devices": ["cuda:0", "cuda:1"]}  # With more GPUs, each rank would take others.

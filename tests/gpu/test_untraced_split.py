@@ -316,15 +316,10 @@ def stored_split(run_dir):
     return yaml.safe_load((run_dir / "config.yaml").read_text())["parallel"]
 
 
-def test_the_default_warns_once_with_the_line_and_a_resume_keeps_the_way(tmp_path, caplog, capfd):
+def test_the_default_needs_no_trace_and_a_resume_keeps_the_way(tmp_path):
     model = MODELS["branches and skips"]
     train(tmp_path / "run", model, {"stages": 2}, rounds=1)
-    (warning,) = warnings_in(caplog)
-    assert "if x.mean() > 0" in warning
-    assert "def forward" not in "".join(capfd.readouterr())
-
     resumed = train(tmp_path / "run", model, {"stages": 2}, resume=True)
-    assert len(warnings_in(caplog)) == 1
     assert stored_split(tmp_path / "run")["trace"] is False
     torch.testing.assert_close(weights(resumed), weights(train(tmp_path / "whole", model)))
 
@@ -338,26 +333,16 @@ def test_the_header_names_the_way(tmp_path, capsys):
     telemetry = batch_runs.QUIET | {"progress": True}
     train(tmp_path / "untraced", batch_runs.mlp, UNTRACED, telemetry=telemetry, rounds=1)
     assert "2 stages without a trace, which take turns (parallel.trace: false)" in printed(capsys)
-    train(tmp_path / "traced", batch_runs.mlp, {"stages": 2}, telemetry=telemetry, rounds=1)
+    train(tmp_path / "default", batch_runs.mlp, {"stages": 2}, telemetry=telemetry, rounds=1)
+    assert "which take turns (parallel.trace: true selects a pipeline)" in printed(capsys)
+    train(tmp_path / "traced", batch_runs.mlp, {"stages": 2, "trace": True}, telemetry=telemetry, rounds=1)
     assert "2 traced stages" in printed(capsys)
     assert stored_split(tmp_path / "traced")["trace"] is True
 
 
-def test_the_header_of_a_fallback_names_no_setting_also_after_a_resume(tmp_path, capsys):
-    telemetry = batch_runs.QUIET | {"progress": True}
-    model = MODELS["branches and skips"]
-    train(tmp_path, model, {"stages": 2}, telemetry=telemetry, rounds=1)
-    assert "which take turns (the trace has failed)" in printed(capsys)
-    train(tmp_path, model, {"stages": 2}, telemetry=telemetry, resume=True)
-    resumed_output = printed(capsys)
-    assert "which take turns" in resumed_output
-    assert "parallel.trace" not in resumed_output
-
-
 @pytest.mark.parametrize("schedule", ["1f1b", "fill_drain", "zero_bubble"])
-@pytest.mark.parametrize("trace", [False, None], ids=["chosen", "fallback"])
-def test_a_schedule_without_a_trace_gets_one_warning(schedule, trace, tmp_path, caplog):
-    parallel = {"stages": 2, "trace": trace, "schedule": schedule}
+def test_a_schedule_without_a_trace_gets_one_warning(schedule, tmp_path, caplog):
+    parallel = {"stages": 2, "trace": False, "schedule": schedule}
     train(tmp_path, MODELS["branches and skips"], parallel, rounds=1)
     of_schedule = [warning for warning in warnings_in(caplog) if f"parallel.schedule: {schedule}" in warning]
     assert len(of_schedule) == (0 if schedule == "1f1b" else 1)
@@ -383,14 +368,7 @@ def test_a_run_that_needs_a_trace_is_refused_with_the_cause_and_the_key(needs_tr
             train(tmp_path, batch_runs.mlp, UNTRACED | needs_trace)
 
 
-def test_all_ranks_go_without_a_trace_if_one_cannot_be_traced(tmp_path):
-    bodies = [chain, lambda net, x: chain(net, x) if x.sum() < 1e9 else x]
-    result = train(tmp_path / "split", lambda: Net(bodies.pop()), {"stages": 2}, ranks=2)
-    assert stored_split(tmp_path / "split")["trace"] is False
-    torch.testing.assert_close(weights(result), weights(train(tmp_path / "whole", partial(Net, chain))))
-
-
-def test_a_loss_over_the_whole_batch_is_exact(tmp_path, caplog):
+def test_a_loss_over_the_whole_batch_is_exact(tmp_path):
     class Contrastive(Net):
         def forward(self, x, labels):
             logits = super().forward(x)
@@ -410,7 +388,6 @@ def test_a_loss_over_the_whole_batch_is_exact(tmp_path, caplog):
         )
         for parallel in ({}, {"stages": 2})
     )
-    assert len(warnings_in(caplog)) == 1
     torch.testing.assert_close(weights(split), weights(whole))
 
 

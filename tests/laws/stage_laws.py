@@ -45,6 +45,7 @@ def ranks_a_party(transport: Transport) -> int:
 
 def law_a_model_in_stages_is_the_same_model(transport: Transport, folder: Path) -> None:
     divided = {"party_ranks": ranks_a_party(transport), "stages": 4 if transport.size < 3 else None}
+    divided["trace"] = True
     for name, changes in EXCHANGES.items():
         settings = SMALL | changes
         staged = run(transport, folder / name, **settings, parallel=divided)

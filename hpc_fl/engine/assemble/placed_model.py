@@ -140,7 +140,7 @@ def place_model(
             everyone = declare(world, MACHINE)
             groups = [declare(group, MACHINE) for group in (transport, party) if group is not None]
             task = SplitTask(config, built, parties, workers)
-            planned = plan_split(task, footprint, world=everyone, groups=groups, resumed=before.resumed)
+            planned = plan_split(task, footprint, world=everyone, groups=groups)
             flat, stages = planned.place(everyone, party)
         parties = _data_on(parties, flat.device)
         if config.parallel.total > 1:

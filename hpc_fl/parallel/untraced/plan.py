@@ -35,7 +35,6 @@ class UntracedPlan:
         ends: The index after the last layer of each stage.
         sizes: The sizes of the module's tensors by name.
         accumulates: Whether the gradients of an earlier batch exist throughout a pass.
-        trace_failure: Why the model could not be traced, if that was tried first.
     """
 
     options: PipelineOptions
@@ -43,7 +42,6 @@ class UntracedPlan:
     ends: tuple[int, ...]
     sizes: Mapping[str, TensorSize]
     accumulates: bool = False
-    trace_failure: str | None = None
 
     @cached_property
     def stages(self) -> list[tuple[WholeLayer, ...]]:

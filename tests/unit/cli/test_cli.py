@@ -122,7 +122,7 @@ def test_data_draws_the_partition(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 def test_plan_shows_the_stages(tmp_path: Path) -> None:
-    done = hpc_fl("plan", "model=mlp", "parallel.stages=2", cwd=tmp_path)
+    done = hpc_fl("plan", "model=mlp", "parallel.stages=2", "parallel.trace=true", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "2 stages, 4 micro-batches, 1f1b" in done.stdout
     assert "device 1  " in done.stdout
@@ -133,7 +133,7 @@ def test_plan_shows_the_stages(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 def test_plan_shows_the_stages_of_a_split_without_a_trace(tmp_path: Path) -> None:
-    done = hpc_fl("plan", "model=mlp", "parallel.stages=2", "parallel.trace=false", cwd=tmp_path)
+    done = hpc_fl("plan", "model=mlp", "parallel.stages=2", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "2 stages without a trace" in done.stdout
 
@@ -144,7 +144,14 @@ def test_a_resume_from_the_folder_may_choose_the_other_split(tmp_path: Path) -> 
     from hpc_fl.engine.rundir import RunDir
     from hpc_fl.engine.session import train
 
-    settings = ["model=mlp", "rounds=1", "parallel.stages=2", "training.steps=1", "telemetry.report=false"]
+    settings = [
+        "model=mlp",
+        "rounds=1",
+        "parallel.stages=2",
+        "parallel.trace=true",
+        "training.steps=1",
+        "telemetry.report=false",
+    ]
     train(load(settings), run_dir=tmp_path)
     kept, changed = (
         config_for_resume(RunDir(tmp_path), load(words, tmp_path)).parallel

@@ -118,7 +118,9 @@ def test_a_split_by_default_keeps_a_teacher_for_each_party(write, tmp_path):
     )
 
 
-@pytest.mark.parametrize("changes", [{"parallel": {"stages": 2}}, {"exchange": {"secure": {}}}])
+@pytest.mark.parametrize(
+    "changes", [{"parallel": {"stages": 2, "trace": True}}, {"exchange": {"secure": {}}}]
+)
 def test_a_parameter_that_is_overwritten_before_each_use_cannot_leak(changes, tmp_path):
     expected = train(Overwritten, tmp_path / "own", parties=4)
     with pytest.warns(UserWarning, match="Each rank has its own value"):

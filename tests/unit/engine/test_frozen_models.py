@@ -46,7 +46,7 @@ def keeps_statistics(result):
         {"training": {"executor": "vmap"}},
         {"local": own_loop},
         {"exchange": {"topology": "ring"}, "ranks": 2},
-        {"parallel": {"stages": 2}},
+        {"parallel": {"stages": 2, "trace": True}},
         {"parallel": {"party_ranks": 2}, "ranks": 2},
     ],
     ids=["vmap", "local", "gossip", "stages", "party_ranks"],

@@ -30,7 +30,9 @@ def test_a_model_that_arrives_in_part_ends_the_run_on_every_rank(stages, tmp_pat
             buf[-4:] = before
 
     monkeypatch.setattr(InProcessTransport, "broadcast", cut_short)
-    config = make_config({"data": "breast_cancer", "parties": 3, "rounds": 1, "parallel": {"stages": stages}})
+    config = make_config(
+        {"data": "breast_cancer", "parties": 3, "rounds": 1, "parallel": {"stages": stages, "trace": True}}
+    )
 
     def rank(transport):
         with pytest.raises(TransportError, match="initial model arrived damaged on rank 2:"):

@@ -26,7 +26,7 @@ def test_a_round_equals_a_plain_loop(form, accumulate, tmp_path):
 
 @pytest.mark.parametrize("form", ["crops", "nodes", "packed"])
 def test_a_split_model_divides_the_rows(form, tmp_path):
-    assert_plain(ragged.train(form, tmp_path, transport=solo(), parallel={"stages": 2}), form)
+    assert_plain(ragged.train(form, tmp_path, transport=solo(), parallel={"stages": 2, "trace": True}), form)
 
 
 def test_a_local_function_gets_the_object_as_it_was_collated(tmp_path):

@@ -10,6 +10,7 @@ import hpc_fl
 from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.config import load_config, make_config
 from hpc_fl.config.functions import import_function
+from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.engine.resumed_config import config_for_resume, settings_for_job
 from hpc_fl.engine.rundir import DATA, GIVEN, RunDir
 from hpc_fl.errors import ConfigError
@@ -67,6 +68,28 @@ def test_a_resume_names_the_limits_that_it_keeps_and_lets_the_user_lift_them(tmp
     caplog.clear()
     assert config_for_resume(run, make_config(BASE, ["stop=null"])).stop is None
     assert not caplog.text
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("began", "asked", "kind", "microbatches"),
+    [
+        ("stages=2 trace=true microbatches=3", "stages=2", SplitKind.TRACED, 3),
+        ("stages=2 microbatches=4", "stages=2", SplitKind.TRACED, 4),  # Early releases stored no kind.
+        ("microbatches=4", "stages=2", SplitKind.UNTRACED, None),  # They also stored this without a split.
+        (
+            "stages=2 trace=false schedule=fill_drain",
+            "stages=2 schedule=fill_drain",
+            SplitKind.UNTRACED,
+            None,
+        ),
+        ("stages=2 trace=false", "stages=2 microbatches=2", SplitKind.TRACED, 2),
+    ],
+)
+def test_a_resume_keeps_the_kind_of_split(began, asked, kind, microbatches, tmp_path):
+    run = stored(tmp_path, *(f"parallel.{setting}" for setting in began.split()))
+    resumed = config_for_resume(run, make_config(BASE, [f"parallel.{setting}" for setting in asked.split()]))
+    assert (choose_split(resumed).kind, resumed.parallel.microbatches) == (kind, microbatches)
 
 
 def test_where_and_how_the_ranks_run_is_not_taken_over(tmp_path):

@@ -182,7 +182,8 @@ def test_an_update_that_is_turned_on_after_the_split_gets_its_warning_then():
 
 
 @pytest.mark.parametrize(
-    ("parallel", "ranks", "count"), [({}, 2, 1), ({"microbatches": 1}, 1, 0), ({"trace": False}, 1, 0)]
+    ("parallel", "ranks", "count"),
+    [({"trace": True}, 2, 1), ({"microbatches": 1}, 1, 0), ({"trace": False}, 1, 0)],
 )
 def test_a_run_warns_once_and_not_after_following_the_advice(parallel, ranks, count, tmp_path, caplog):
     def data(_rank):

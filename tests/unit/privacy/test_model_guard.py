@@ -180,7 +180,7 @@ def test_trials_and_evaluations_leave_no_trace_in_trained_parameters(keys, when,
     assert module.trained.abs() < 0.1
 
 
-@pytest.mark.parametrize("parallel", [{"stages": 1}, {"stages": 2}])
+@pytest.mark.parametrize("parallel", [{"stages": 1}, {"stages": 2}, {"stages": 2, "trace": True}])
 def test_tracing_a_split_marks_no_token(parallel, tmp_path):
     vectors = 2 + torch.rand(30, 4)
 

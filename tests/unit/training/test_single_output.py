@@ -34,7 +34,7 @@ RUNS = {
     "loop": {},
     "vmap": {"training": {"executor": "vmap"}},
     "private": {"training": {"dp": {"multiplier": 1e-9}}},
-    "stages": {"parallel": {"stages": 2}},
+    "stages": {"parallel": {"stages": 2, "trace": True}},
     "shards": {"parallel": {"shards": 2}},
 }
 

@@ -54,12 +54,12 @@ def options_needing_random_access(config: Config) -> list[str]:
 def require_splittable_batches(config: Config, source: Source) -> None:
     """Raise ConfigError if a split needs a trace, but that would be fixed to one batch's samples."""
     needs_trace = config.parallel.total > 1 and choose_split(config).kind is SplitKind.TRACED
-    if needs_trace and (cause := why_batches_untraceable(source)):
+    if needs_trace and (cause := _why_batches_untraceable(source)):
         advice = "Let collate_fn return tensors with the samples first, and pad and stack the targets."
         raise ConfigError(f"parallel: {TraceError(cause, advice)}")
 
 
-def why_batches_untraceable(source: Source) -> str | None:
+def _why_batches_untraceable(source: Source) -> str | None:
     """Return why no trace holds for all batches of ``source``, or None."""
     if not isinstance(source, BatchSource):
         return None

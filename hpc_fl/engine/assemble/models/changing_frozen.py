@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Iterator
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -21,21 +20,18 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.slots import UnsplitShare
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.errors import ModelError, TraceError, few
-from hpc_fl.models.deferred import materialize
+from hpc_fl.errors import ModelError, few
 from hpc_fl.models.frozen_writes import (
     FrozenWatch,
     changed_in_trial,
     frozen_parameters,
     overwritten_before_use,
 )
-from hpc_fl.training.determinism import restored_generators
 
 _TRIAL_SAMPLES: Final = 4
 """More than the first trial had, so that a write that depends on the samples shows again."""
@@ -67,22 +63,6 @@ def with_changing_frozen(
     if not config.parallel.splits:
         return replace(built, trial=replace(built.trial, changing=built.trial.changing | names))
     return replace(built, changing_frozen=names)  # Only a split without a trace keeps them apart.
-
-
-def require_no_leak_in_trace(built: BuiltModule, written: Collection[str], parties: Parties) -> None:
-    """Raise TraceError if one of the ``written`` parameters is frozen, and would leak into the next party."""
-    names = sorted(frozen_parameters(built.module).keys() & set(written))
-    if not names:
-        return
-    twin = deepcopy(built.module)
-    for param in map(twin.get_parameter, names):
-        param.data = materialize(param).to(param.device)
-    batch = example_of(parties.dataset.train, _TRIAL_SAMPLES, next(twin.parameters()).device)
-    forward = partial(built.trial.call, twin, batch.inputs, batch.targets)
-    with restored_generators():
-        is_harmless = overwritten_before_use(twin, UnsplitShare(), names, forward)
-    if is_harmless is False:
-        raise TraceError(f"its forward pass changes the frozen parameter {few(names)}")
 
 
 def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:

@@ -142,7 +142,7 @@ class MemoryPlan:
         """Return the time that a batch would take on one device: the sum over the layers.
 
         Raises:
-            TraceError: If the model is split without a trace, whose layers are not timed.
+            ModelError: If the model is split without a trace, whose layers are not timed.
         """
         return self.split.unsplit_seconds()
 
@@ -304,7 +304,7 @@ def memory_table(config: Config) -> Table:
 
 
 def plan_stages(config: Config) -> tuple[Plan, float]:
-    """Plan the configured split in this process alone, loading one layer at a time.
+    """Plan the configured pipeline in this process alone, loading one layer at a time.
 
     Args:
         config: The run's configuration.
@@ -313,7 +313,7 @@ def plan_stages(config: Config) -> tuple[Plan, float]:
         The plan, and the seconds that a batch would take on one device.
 
     Raises:
-        ModelError: If the module cannot be traced or does not fit.
+        ModelError: If the settings select no pipeline, or the module cannot be traced or does not fit.
     """
     plan = MemoryPlan(config)
     plan.require_fit()

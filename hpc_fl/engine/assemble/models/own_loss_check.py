@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from inspect import signature
 from math import isfinite, isqrt, nan
 from typing import Any, Final
@@ -15,8 +15,6 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.forward import ModelCall
-from hpc_fl.core.slots import ModelShare, UnsplitShare
 from hpc_fl.data.batch import Batch
 from hpc_fl.models.frozen_writes import FrozenWatch
 from hpc_fl.parallel import Split
@@ -32,32 +30,6 @@ _NO_MEAN: Final = (
     "the model's own loss is not a plain mean over samples or labels, so the gradient of the micro-batches "
     "differs from that of the whole batch. Set parallel.microbatches to 1 for the exact gradient."
 )
-
-
-@dataclass(frozen=True)
-class UnplacedModel:
-    """A module on its first device, which the checks of a loss can call as they call a FlatModel."""
-
-    module: nn.Module
-    call: ModelCall
-    share: ModelShare = field(default_factory=UnsplitShare)
-
-    @property
-    def device(self) -> torch.device:
-        """The device of the batches."""
-        return next(self.module.parameters()).device
-
-    @property
-    def devices(self) -> tuple[torch.device, ...]:
-        """All devices of the module."""
-        return (self.device,)
-
-    def run(self, inputs: Any, targets: Tensor | None) -> Any:
-        """Call the module on the inputs and targets of a batch, and return what it returns."""
-        return self.call(self.module, inputs, targets)
-
-
-CallableModel = FlatModel | UnplacedModel
 
 
 class OwnLossCheck:
@@ -134,7 +106,7 @@ class OwnLossCheck:
 
 
 @torch.no_grad()
-def own_class_weights(model: CallableModel, batch: Batch) -> Tensor | None:
+def own_class_weights(model: FlatModel, batch: Batch) -> Tensor | None:
     """Return the class weights (C,) of the model's one mean cross-entropy on the CPU, or None without any.
 
     A model that spans ranks has none, since only one of the ranks computes its loss.
@@ -170,7 +142,7 @@ class _CrossEntropies(TorchFunctionMode):
 
 
 @contextmanager
-def _probing(model: CallableModel, *, training: bool) -> Iterator[None]:
+def _probing(model: FlatModel, *, training: bool) -> Iterator[None]:
     """Run the model without dropout layers and batch statistics, and restore its state and the generators."""
     layers = list(model.module.modules())
     # Remember each layer's attributes and buffer objects, and the values that training mode may change.

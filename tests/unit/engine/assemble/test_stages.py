@@ -14,6 +14,7 @@ from torch import Tensor, nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
+from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble import plan_stages
 from hpc_fl.engine.report import write_report
@@ -159,19 +160,43 @@ def _trained(folder, parallel, loss=None, model=None, world=None):
     ids=["a weighted mean", "with labels as an argument", "the model's own mean", "its own class weights"],
 )
 def test_stages_train_a_mean_like_the_unsplit_model(loss, model, tmp_path):
-    whole, divided = (_trained(tmp_path / str(stages), {"stages": stages}, loss, model) for stages in (1, 2))
+    whole, divided = (
+        _trained(tmp_path / str(stages), {"stages": stages, "trace": True}, loss, model) for stages in (1, 2)
+    )
     torch.testing.assert_close(params_of(divided), params_of(whole))
 
 
-@pytest.mark.parametrize(("ranks", "parallel"), [(1, {"stages": 2}), (2, {"party_ranks": 2})])
+@pytest.mark.parametrize(("ranks", "parallel"), [(1, {"stages": 2, "trace": True}), (2, {"party_ranks": 2})])
 def test_stages_warn_of_an_own_loss_that_is_no_mean_only_in_training(ranks, parallel, tmp_path):
     with pytest.warns(UserWarning, match="the model's own loss is not a plain mean"):
         run_ranks(ranks, lambda world: _trained(tmp_path, parallel, None, lambda: _OwnWeights(True), world))
 
 
+@pytest.mark.usefixtures("silent")
+def test_stages_alone_keep_batchnorm_and_a_loss_over_the_batch_exact(tmp_path):
+    def model():
+        return nn.Sequential(nn.Linear(5, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
+
+    runs = [_trained(tmp_path / str(n), {"stages": n}, "counted_classes", model) for n in (1, 2)]
+    torch.testing.assert_close(*map(params_of, runs))
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "trace=true", "microbatches=1", "microbatches=2", "schedule=zero_bubble", "checkpointing=always",
+        "deferred_batchnorm=false", "shards=2", "party_ranks=2",
+    ],
+)  # fmt: skip
+def test_a_pipelines_own_setting_selects_the_trace(setting):
+    chosen = make_config({"parallel": {"stages": 2}}, [f"parallel.{setting}"])
+    assert choose_split(chosen).kind is SplitKind.TRACED
+
+
 def test_stages_warn_of_class_weights_from_the_batch(tmp_path):
     with pytest.warns(UserWarning, match="the loss's normalisation cannot be inferred"):
-        _trained(tmp_path / "custom", {"stages": 2}, "counted_classes")
+        _trained(tmp_path / "custom", {"stages": 2, "trace": True}, "counted_classes")
     with pytest.warns(UserWarning, match="the model's own loss is not a plain mean"):
         run_ranks(
             2,
@@ -222,7 +247,10 @@ def test_a_check_of_the_own_loss_that_fails_ends_no_run(tmp_path, monkeypatch):
         raise torch.OutOfMemoryError
 
     monkeypatch.setattr("hpc_fl.engine.assemble.models.own_loss_check.mean_loss", out_of_memory)
-    runs = [_trained(tmp_path / str(n), {"stages": n}, None, lambda: _OwnLoss(False)) for n in (1, 2)]
+    runs = [
+        _trained(tmp_path / str(n), {"stages": n, "trace": True}, None, lambda: _OwnLoss(False))
+        for n in (1, 2)
+    ]
     torch.testing.assert_close(*map(params_of, runs))
 
 

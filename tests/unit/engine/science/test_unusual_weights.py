@@ -110,7 +110,9 @@ def each_squared_error(outputs, targets):
 @pytest.mark.parametrize("kind", [Pair, Named])
 def test_a_split_model_may_return_more_than_logits(kind, loss, tmp_path):
     layers = nn.Linear(9, 5), nn.Linear(5, 9)
-    result = train_halves(kind(*layers), X, Y, tmp_path, parallel={"stages": 2}, training={"loss": loss})
+    result = train_halves(
+        kind(*layers), X, Y, tmp_path, parallel={"stages": 2, "trace": True}, training={"loss": loss}
+    )
     assert_same_weights(result.model, plain_halves(nn.Sequential(*layers), X, Y))
 
 

@@ -60,7 +60,7 @@ class PlannedSplit(Protocol):
         """Yield the lines and tables that ``hpc-fl plan`` prints."""
 
     def unsplit_seconds(self) -> float:
-        """Return the time that a batch would take on one device, or raise TraceError without a trace."""
+        """Return the time that a batch would take on one device, or raise ModelError without a trace."""
 
     def require_fit(self, rank: int, world: Transport) -> None:
         """Raise ModelError on all ranks if the stages of a ``rank`` in its party cannot fit."""

@@ -6,16 +6,17 @@ import torch
 
 from hpc_fl.config import Config
 from hpc_fl.config.split_choice import SplitKind, choose_split
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
 from hpc_fl.data import Dataset
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.models.own_loss_check import CallableModel, own_class_weights
+from hpc_fl.engine.assemble.models.own_loss_check import own_class_weights
 from hpc_fl.errors import MicrobatchError
 from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.objectives.objective import OwnLoss
 
 
-def require_separable_loss(config: Config, model: CallableModel, loss: Loss, dataset: Dataset) -> None:
+def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
     """Refuse a loss that plainly compares samples. The steps judge any other on their batches, and warn.
 
     Args:
@@ -42,14 +43,14 @@ def require_separable_loss(config: Config, model: CallableModel, loss: Loss, dat
         )
 
 
-def _is_own_mean(model: CallableModel, dataset: Dataset) -> bool:
+def _is_own_mean(model: FlatModel, dataset: Dataset) -> bool:
     if model.call.additive:
         return True
     return own_class_weights(model, example_of(dataset.train, 2, model.device)) is not None
 
 
 @torch.no_grad()
-def _scores_each_sample(model: CallableModel, loss: Loss, dataset: Dataset) -> bool:
+def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
     """Return whether a sample's loss is independent of the other samples' outputs, judged on two samples."""
     batch = example_of(dataset.train, 2, model.device)
     training = model.module.training

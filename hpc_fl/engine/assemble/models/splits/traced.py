@@ -18,19 +18,12 @@ from hpc_fl.core.forward import Arguments
 from hpc_fl.core.slots import input_dtype, running_statistics
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.data.in_memory import why_batches_untraceable
-from hpc_fl.engine.assemble.models.changing_frozen import require_no_leak_in_trace
 from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import allocation_failure, materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import flatten_whole, initial_values
-from hpc_fl.engine.assemble.models.own_loss_check import (
-    UnplacedModel,
-)
 from hpc_fl.engine.assemble.models.splits.backward import pipeline_backward
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import options_with_partial_norms, require_same_rows
-from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
-from hpc_fl.engine.assemble.training.loss import make_loss
 from hpc_fl.errors import ConfigError, MicrobatchError, ModelError, TraceError
 from hpc_fl.parallel import Split, display
 from hpc_fl.parallel.options import PipelineOptions
@@ -195,8 +188,6 @@ def local_traced_plan(
 ) -> Plan:
     """Trace the module, and choose this rank's cuts for the ``free`` bytes. No other rank takes part."""
     parallel = task.config.parallel
-    if parallel.total > 1 and (cause := why_batches_untraceable(task.parties.dataset.train)):
-        raise TraceError(cause)
     if task.built.trial.call.differentiates and parallel.splits:
         raise TraceError("its forward pass differentiates through its own layers")
 
@@ -207,18 +198,6 @@ def local_traced_plan(
         return retried_without_residents(
             module, partial(make_plan, module, example, options, task.workers, free=free)
         )
-
-
-def check_before_placement(task: SplitTask, plan: Plan, ranks: int) -> None:
-    """Raise now what a traced split would be refused for later, when its tensors are placed."""
-    built = task.built
-    parties = task.parties
-    if written := plan.capture.written:
-        Split(built.module, plan, task.workers)  # This refuses such a parameter if it is on several devices.
-        if len(parties.sizes) > ranks:
-            require_no_leak_in_trace(built, written, parties)
-    loss = make_loss(task.config, parties.dataset, built.trial)
-    require_separable_loss(task.config, UnplacedModel(built.module, built.trial.call), loss, parties.dataset)
 
 
 def agreed_traced_plan(task: SplitTask, plan: Plan, example: Arguments, groups: Sequence[Transport]) -> Plan:

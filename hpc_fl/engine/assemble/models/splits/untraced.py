@@ -18,7 +18,7 @@ from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import materialized
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
-from hpc_fl.errors import TraceError
+from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel import display
@@ -40,7 +40,7 @@ class PlannedUntraced:
     Attributes:
         task: What is split.
         plan: The layers of each stage.
-        setting: The user's setting that rules out a trace, if one is known.
+        setting: The user's setting that rules out a trace, if there is one.
     """
 
     task: SplitTask
@@ -48,18 +48,11 @@ class PlannedUntraced:
     setting: str | None = None
 
     def describe(self) -> str:
-        """Return the number of stages, and why they have no trace."""
-        text = f"{self.plan.options.stages} stages without a trace, which take turns"
-        reason = self.setting if self.plan.trace_failure is None else "the trace has failed"
-        return text if reason is None else f"{text} ({reason})"
+        """Return the number of stages, and why they have no trace or how to get one."""
+        remark = self.setting or "parallel.trace: true selects a pipeline"
+        return f"{self.plan.options.stages} stages without a trace, which take turns ({remark})"
 
     def warnings(self) -> Iterator[str]:
-        if self.plan.trace_failure is not None:
-            yield (
-                "warning: the model is split without a trace, so its devices take turns, which saves memory "
-                f"and no time. A pipeline needs a trace, but {self.plan.trace_failure}. "
-                "parallel.trace: false skips this attempt."
-            )
         schedule = self.plan.options.schedule
         if schedule != PipelineOptions.schedule:
             yield (
@@ -72,7 +65,7 @@ class PlannedUntraced:
         yield display.untraced_table(self.plan)
 
     def unsplit_seconds(self) -> float:
-        raise TraceError(self.plan.trace_failure or "the configuration rules one out")
+        raise ModelError(f"only a pipeline's layers are timed, and the model has {self.describe()}")
 
     def require_fit(self, rank: int, world: Transport) -> None:
         self.plan.require_fit(self.task.built.module, world)
