@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BeforeValidator
 from hpc_fl.config.torch_names import did_you_mean
 
 NOISE_WITHOUT_GUARANTEE: Final = "noise_without_guarantee"
+ROUNDED_DATA: Final = "rounded_data"
 SCALED_GROUP_RATES: Final = "scaled_group_rates"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
@@ -21,6 +22,7 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
     TWO_SITES: "Secure aggregation runs with fewer than three sites, so each can compute the other's update.",
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
+    ROUNDED_DATA: "Rounding to float32 erases differences within a column of float64 inputs or targets.",
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",
 }
 """The meaning of each entry."""

@@ -24,7 +24,7 @@ _COMPARED_VALUES: Final = 1 << 18
 _FEWEST_SAMPLES: Final = 8
 """Among fewer samples, the values of some column may lie close together by chance."""
 _TOLERATED_ERROR: Final = 0.01
-"""The rounding error of a feature, as a share of its range, beyond which the run warns."""
+"""The rounding error of a feature, as a share of its range, beyond which the run is refused."""
 
 
 def in_float64(source: _Source) -> _Source:
@@ -61,18 +61,18 @@ class Blurred(NamedTuple):
     inputs: bool = False
     targets: bool = False
 
-    def warnings(self, name: str, *, float64: bool) -> Iterator[str]:
-        """Yield the warnings for the data set ``name``. With ``float64``, the inputs are not rounded."""
+    def problems(self, name: str, *, float64: bool) -> Iterator[str]:
+        """Yield what the data set ``name`` loses. With ``float64``, the inputs are not rounded."""
         if self.inputs and not float64:
             yield (
-                f"warning: {name}: the float64 inputs are rounded to the model's precision, which erases the "
+                f"{name}: the float64 inputs are rounded to the model's precision, which erases the "
                 "differences between some of them. Subtract each feature's mean, or build the model with "
                 ".double()."
             )
         if self.targets:
             yield (
-                f"warning: {name}: the float64 targets are rounded to float32 for any model, which erases "
-                "the differences between some of them. Subtract their mean, and scale them to about 1."
+                f"{name}: the float64 targets are rounded to float32 for any model, which erases the "
+                "differences between some of them. Subtract their mean, and scale them to about 1."
             )
 
 

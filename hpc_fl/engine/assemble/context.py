@@ -12,12 +12,14 @@ from math import ceil
 from torch import nn
 
 from hpc_fl import data
+from hpc_fl.checkpoint.agreement import all_problems
 from hpc_fl.checkpoint.identity import ModelIdentity
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import SPLIT_MODEL
+from hpc_fl.comm.gate.kinds.control import FAILURE, SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import ROUNDED_DATA, how_to_accept
 from hpc_fl.config.ambiguous import require_one_reading
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.training import ScheduleSection
@@ -64,7 +66,7 @@ from hpc_fl.engine.assemble.training.work import (
 )
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
@@ -278,11 +280,8 @@ def make_context(
             parties = make_parties(
                 asked, with_float64_inputs(opened), transport, device, placement, before, unset=unset
             )
-        if not parties.private:  # The warning is computed from the samples, without noise.
-            only_as_loader = parties.stores is not None and not parties.stores.converts
-            blurred = parties.blurred or find_blurred([parties.dataset.train], only_as_loader=only_as_loader)
-            rounded = blurred.warnings(opened.name, float64=float64)
-            parties = replace(parties, notes=(*parties.notes, *rounded))
+        if not before.resumed:
+            _require_precision(asked, opened.name, parties, world, float64=float64)
         del opened  # The parties hold what they need, so the rest of the data can be freed.
 
         # 3. Put the model on its devices, and build the local training.
@@ -297,6 +296,21 @@ def make_context(
         parties.close()
         raise
     return replace(context, min_sites=min_sites, before=before)
+
+
+def _require_precision(
+    config: Config, name: str, parties: Parties, world: Transport, *, float64: bool
+) -> None:
+    """Raise DataError on all ranks if float32 erases differences in the data of any (collective)."""
+    if parties.private or ROUNDED_DATA in config.accept:  # The check reads the samples without noise.
+        return
+    only_as_loader = parties.stores is not None and not parties.stores.converts
+    blurred = parties.blurred or find_blurred([parties.dataset.train], only_as_loader=only_as_loader)
+    problem = " ".join(blurred.problems(name, float64=float64))
+    if problem:
+        problem += f" {how_to_accept(ROUNDED_DATA, config.accept)}"
+    if problems := all_problems(declare(world, FAILURE), problem, f"rank {world.rank} cannot use its data"):
+        raise DataError(problems)
 
 
 def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionScorer:

@@ -17,9 +17,9 @@ from hpc_fl.training.optim import OptimizerSpec
 CYCLE = {"name": "OneCycleLR", "max_lr": 0.3, "total_steps": 99}
 
 
-def network(shape, classes, bias=True, tag="", *, plain=None, kind: Literal["false"] = "false", **others):
+def network(bias=True, tag="", *, plain=None, kind: Literal["false"] = "false", **others):
     del tag, plain, kind, others
-    return nn.Linear(shape[0], classes, bias=bias)
+    return nn.Linear(30, 2, bias=bias)
 
 
 def own(**args):

@@ -251,9 +251,8 @@ def test_a_rounding_is_reported_only_if_it_happens(tmp_path, entry, caplog):
     seen = batches_of(tmp_path / "exact", STAMPS[entry](), LOADER)
     assert all(y.dtype == torch.float64 and torch.equal(y, x[:, 0] + 2**30) for x, y in seen)
     assert "rounded" not in caplog.text
-    batches_of(tmp_path / "converted", STAMPS[entry]())
-    assert "inputs are rounded" in caplog.text
-    assert "targets are rounded" in caplog.text
+    with pytest.raises(DataError, match=r"inputs are rounded.*targets are rounded"):
+        batches_of(tmp_path / "converted", STAMPS[entry](), "training.batches=converted")
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,7 @@ FLOAT64_DATA = {
 }
 
 
-def train_seasonal(dataset, dtype, folder, **options):
+def train_seasonal(dataset, dtype, folder, accept=(), **options):
     seen = set()
 
     class Seasonal(nn.Linear):
@@ -128,7 +128,7 @@ def train_seasonal(dataset, dtype, folder, **options):
             seen.update(seconds.flatten().tolist())
             return super().forward(torch.sin(seconds % 60))
 
-    settings = config(parties=2, partition="shuffle", training={"executor": "loop"}, rounds=2)
+    settings = config(parties=2, partition="shuffle", training={"executor": "loop"}, rounds=2, accept=accept)
     arguments = {"dataset": dataset, "run_dir": folder, **options}
     result = hpc_fl.train(settings, model=lambda: Seasonal(1, 1, dtype=dtype), **arguments)
     return {one for one in seen if one > 1}, result  # The model's trial may use placeholders.
@@ -138,12 +138,15 @@ def train_seasonal(dataset, dtype, folder, **options):
 def test_only_a_float64_model_gets_float64_inputs_unrounded(kind, tmp_path):
     dataset = FLOAT64_DATA[kind]()
     assert train_seasonal(dataset, torch.float64, tmp_path / "double")[0] == set(SECONDS.flatten().tolist())
-    assert train_seasonal(dataset, torch.float32, tmp_path / "single")[0] == {1.7e9}
+    assert train_seasonal(dataset, torch.float32, tmp_path / "single", ["rounded_data"])[0] == {1.7e9}
 
 
-def test_inputs_that_float32_blurs_get_a_warning(tmp_path):
-    _, blurred = train_seasonal(FLOAT64_DATA["arrays"](), torch.float32, tmp_path / "blurred")
-    assert "erases the differences" in notices(blurred)
+def test_inputs_that_float32_blurs_are_refused_unless_the_run_has_begun(tmp_path):
+    blurred = FLOAT64_DATA["arrays"]()
+    with pytest.raises(DataError, match="erases the differences"):
+        train_seasonal(blurred, torch.float32, tmp_path / "blurred")
+    train_seasonal(blurred, torch.float32, tmp_path / "blurred", ["rounded_data"])
+    train_seasonal(blurred, torch.float32, tmp_path / "blurred", resume=True)
     centred = SECONDS - SECONDS.mean()
     dataset = hpc_fl.from_arrays("series", centred, TARGETS, centred, TARGETS)
     assert "erases" not in notices(train_seasonal(dataset, torch.float32, tmp_path / "centred")[1])
@@ -151,7 +154,7 @@ def test_inputs_that_float32_blurs_get_a_warning(tmp_path):
 
 @pytest.mark.parametrize("kind", FLOAT64_DATA)
 def test_a_run_of_format_6_resumes_although_its_inputs_are_no_longer_rounded(kind, tmp_path):
-    train_seasonal(FLOAT64_DATA[kind](), torch.float32, tmp_path)
+    train_seasonal(FLOAT64_DATA[kind](), torch.float32, tmp_path, ["rounded_data"])
     begun_in_format_6(tmp_path)
     seen, _ = train_seasonal(FLOAT64_DATA[kind](), torch.float64, tmp_path, resume=True)
     assert seen <= set(SECONDS.flatten().tolist())
