@@ -39,7 +39,7 @@ class PlannedUntraced:
     Attributes:
         task: What is split.
         plan: The layers of each stage.
-        setting: The user's setting that rules out a trace, if one is known.
+        setting: The user's setting that rules out a trace, if there is one.
     """
 
     task: SplitTask
@@ -47,18 +47,11 @@ class PlannedUntraced:
     setting: str | None = None
 
     def describe(self) -> str:
-        """Return the number of stages, and why they have no trace."""
-        text = f"{self.plan.options.stages} stages without a trace, which take turns"
-        reason = self.setting if self.plan.trace_failure is None else "the trace has failed"
-        return text if reason is None else f"{text} ({reason})"
+        """Return the number of stages, and why they have no trace or how to get one."""
+        remark = self.setting or "parallel.trace: true selects a pipeline"
+        return f"{self.plan.options.stages} stages without a trace, which take turns ({remark})"
 
     def warnings(self) -> Iterator[str]:
-        if self.plan.trace_failure is not None:
-            yield (
-                "warning: the model is split without a trace, so its devices take turns, which saves memory "
-                f"and no time. A pipeline needs a trace, but {self.plan.trace_failure}. "
-                "parallel.trace: false skips this attempt."
-            )
         schedule = self.plan.options.schedule
         if schedule != PipelineOptions.schedule:
             yield (
