@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import check_image, check_outputs, check_widths
 from hpc_fl.models.mlp import mlp
+from hpc_fl.models.validation import check_image, check_outputs, check_widths
 
 
 def cnn(

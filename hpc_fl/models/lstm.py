@@ -5,7 +5,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import check_outputs, check_widths
+from hpc_fl.models.validation import check_outputs, check_widths
 
 
 def lstm(

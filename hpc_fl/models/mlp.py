@@ -6,7 +6,7 @@ from math import prod
 
 from torch import nn
 
-from hpc_fl.models.checks import check_outputs, check_widths
+from hpc_fl.models.validation import check_outputs, check_widths
 
 
 def mlp(input_shape: tuple[int, ...], classes: int, *, hidden: Sequence[int] = (64,)) -> nn.Module:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import check_image, check_outputs, check_widths
+from hpc_fl.models.validation import check_image, check_outputs, check_widths
 
 _BLOCKS_PER_STAGE: Final = 2
 _MAX_GROUPS: Final = 32

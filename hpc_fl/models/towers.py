@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import check_outputs, check_widths, linear_layer
 from hpc_fl.models.mlp import mlp
+from hpc_fl.models.validation import check_outputs, check_widths, linear_layer
 
 Columns = NDArray[np.int64]
 """The indices of features in a flattened sample."""

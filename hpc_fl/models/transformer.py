@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import check_outputs, check_widths
+from hpc_fl.models.validation import check_outputs, check_widths
 
 _INIT_STD: Final = 0.02
 

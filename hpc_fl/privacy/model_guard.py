@@ -13,7 +13,7 @@ from typing import Final, Literal
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.preserve import Digest, digest, state_tensors
+from hpc_fl.models.trials.preserve import Digest, digest, state_tensors
 from hpc_fl.privacy.record import PrivacyRecord
 
 OnLeak = Literal["raise", "withdraw", "withdraw_earlier"]

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from hpc_fl.data.batch import Batch
-from hpc_fl.models.checks import trial_forward
-from hpc_fl.models.preserve import Digest, ModuleState
+from hpc_fl.models.trials.forward import trial_forward
+from hpc_fl.models.trials.preserve import Digest, ModuleState
 from hpc_fl.privacy.public_batch import run_on_public_batch
 from hpc_fl.training.objectives.probe import find_call
 

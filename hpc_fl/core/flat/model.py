@@ -47,7 +47,7 @@ class FlatModel:
         rules: Buffer rules that override the defaults, by :mod:`fnmatch` pattern; the first match wins. An
             integer buffer with the rule ``mean`` is rounded to nearest.
         changing: The names of the buffers that training changes, as found by
-            :func:`hpc_fl.models.checks.trial_forward`. The default is the running statistics of torch's
+            :func:`hpc_fl.models.trials.forward.trial_forward`. The default is the running statistics of torch's
             normalisation layers. A frozen parameter that is named here is treated like a ``local`` buffer.
         share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
             rules then cover only this part. A callable share also computes the forward pass.

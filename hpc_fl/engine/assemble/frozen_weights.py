@@ -13,7 +13,7 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.packed import packed_keys
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.models.preserve import Digest, digest_in_place
+from hpc_fl.models.trials.preserve import Digest, digest_in_place
 
 _LEAST_SHARE: Final = 0.1
 """A smaller share of frozen bytes, such as a constant mask, is not worth a second file."""

@@ -11,9 +11,9 @@ from typing import Any, Final
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.errors import few
-from hpc_fl.training.determinism import restored_generators
 
 
 class SuccessiveRuns:

@@ -14,16 +14,17 @@ from torch import Tensor, nn
 
 from hpc_fl.core.activity import evaluating
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.first_call import FIRST_CALL_ADVICE, InitialWeights
-from hpc_fl.models.input_cache import attributes_of, drawn_at_first_call, emptied_caches
-from hpc_fl.models.object_state import ObjectState
-from hpc_fl.models.preserve import digest_in_place, preserved_buffers
-from hpc_fl.training.determinism import restored_generators, seed_generators
+from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE, InitialWeights
+from hpc_fl.models.trials.input_cache import attributes_of, drawn_at_first_call, emptied_caches
+from hpc_fl.models.trials.object_state import ObjectState
+from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executors.function import SampleCount
 from hpc_fl.training.executors.isolation import Isolation
 from hpc_fl.training.seeding import Stream

@@ -17,10 +17,10 @@ from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
 from hpc_fl.training.executors.batched import (
     VmapExecutor,

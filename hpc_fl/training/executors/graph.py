@@ -25,11 +25,12 @@ from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.flat.segments import Segment
 from hpc_fl.core.forward import logits_of
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.training.determinism import default_generators, restored_generators
+from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
 from hpc_fl.training.objectives.losses import Loss, batch_loss

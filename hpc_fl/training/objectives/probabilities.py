@@ -15,9 +15,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from hpc_fl.data.batch import Batch
-from hpc_fl.models.checks import TrialResult
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.models.trials.forward import TrialResult
+from hpc_fl.models.trials.preserve import preserved_buffers
 from hpc_fl.training.objectives.losses import CustomLoss
 from hpc_fl.training.objectives.probe import attempt
 from hpc_fl.training.objectives.target_shapes import trying

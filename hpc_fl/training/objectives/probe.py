@@ -46,7 +46,7 @@ from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError, ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.hub_kernels import fetch_hub_kernels
-from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.models.trials.preserve import preserved_buffers
 from hpc_fl.parallel.traced.restoring import restored_attributes
 from hpc_fl.training.objectives.losses import IGNORED, LOSSES, batch_loss, scores_classes
 from hpc_fl.training.objectives.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column

@@ -14,7 +14,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
-from hpc_fl.models.frozen_writes import FrozenWatch
+from hpc_fl.models.trials.frozen_writes import FrozenWatch
 
 DATA = {"name": "synthetic", "samples": 96, "shape": [6], "classes": 3, "test_samples": 20}
 SETTINGS = {"rounds": 3, "parties": 2, "data": DATA, "partition": "shuffle", "telemetry": QUIET}

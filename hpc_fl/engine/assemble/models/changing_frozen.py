@@ -21,6 +21,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.slots import UnsplitShare
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
@@ -29,13 +30,12 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ModelError, TraceError, few
 from hpc_fl.models.deferred import materialize
-from hpc_fl.models.frozen_writes import (
+from hpc_fl.models.trials.frozen_writes import (
     FrozenWatch,
     changed_in_trial,
     frozen_parameters,
     overwritten_before_use,
 )
-from hpc_fl.training.determinism import restored_generators
 
 _TRIAL_SAMPLES: Final = 4
 """More than the first trial had, so that a write that depends on the samples shows again."""

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.data.batch import Batch
 from hpc_fl.errors import few
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.first_call import FIRST_CALL_ADVICE, InitialWeights
-from hpc_fl.models.object_state import ObjectState
-from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.training.determinism import restored_generators
+from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE, InitialWeights
+from hpc_fl.models.trials.object_state import ObjectState
+from hpc_fl.models.trials.preserve import preserved_buffers
 
 
 def first_call_warnings(

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from hpc_fl.config import Config
 from hpc_fl.core.forward import ModelCall, Output
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
@@ -16,9 +17,8 @@ from hpc_fl.data.stores.parties import Request
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.input_cache import Attributes, misleading_caches
-from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.training.determinism import restored_generators
+from hpc_fl.models.trials.input_cache import Attributes, misleading_caches
+from hpc_fl.models.trials.preserve import preserved_buffers
 from hpc_fl.training.evaluation.measure import evaluation_mode
 from hpc_fl.training.objectives.losses import IGNORED
 from hpc_fl.training.objectives.probe import attempt

@@ -51,7 +51,6 @@ from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError, TransportError, few
 from hpc_fl.models import hidden_matrices
-from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward, without_trial
 from hpc_fl.models.cnn import FastCnn
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import (
@@ -63,11 +62,13 @@ from hpc_fl.models.deferred import (
     materialize,
     start_lending,
 )
-from hpc_fl.models.first_call import InitialWeights
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels
-from hpc_fl.models.input_cache import Attributes, attributes_of, emptied_caches
-from hpc_fl.models.preserve import ModuleState
+from hpc_fl.models.trials.first_call import InitialWeights
+from hpc_fl.models.trials.forward import TrialResult, trial_forward, without_trial
+from hpc_fl.models.trials.input_cache import Attributes, attributes_of, emptied_caches
+from hpc_fl.models.trials.preserve import ModuleState
+from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials

@@ -18,7 +18,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.slots import ModelShare, UnsplitShare
 from hpc_fl.data.batch import Batch
-from hpc_fl.models.frozen_writes import FrozenWatch
+from hpc_fl.models.trials.frozen_writes import FrozenWatch
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.traced.loss_check import compared_together
 from hpc_fl.parallel.traced.randomness import ConstantDraws

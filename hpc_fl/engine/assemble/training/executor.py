@@ -24,7 +24,7 @@ from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.errors import ConfigError
-from hpc_fl.models.checks import linear_layer
+from hpc_fl.models.validation import linear_layer
 from hpc_fl.privacy.dp_sgd import PrivateExecutor
 from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.packages import require_packages

@@ -24,7 +24,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.parts import empty_batch, import_function
 from hpc_fl.errors import ConfigError, DataError, ModelError
-from hpc_fl.models.checks import TrialResult
+from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.statistics import statistics_sum
 from hpc_fl.training.evaluation.measure import rank_sample_indices

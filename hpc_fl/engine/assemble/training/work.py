@@ -27,7 +27,7 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.assemble.training.loss import balanced, check_shift, check_targets, make_loss
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
-from hpc_fl.models.checks import TrialResult
+from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.executor import LocalWork

@@ -12,7 +12,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.models import resnet18
-from hpc_fl.models.checks import trial_forward
+from hpc_fl.models.trials.forward import trial_forward
 
 
 def normed() -> nn.Module:

@@ -11,6 +11,7 @@ from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.split_choice import SplitKind, choose_split
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.engine.assemble.models.fit import allocation_failure, single_layers_fit
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.engine.assemble.models.splits.traced import (
@@ -22,12 +23,11 @@ from hpc_fl.engine.assemble.models.splits.traced import (
 )
 from hpc_fl.engine.assemble.models.splits.untraced import PlannedUntraced, untraced_plan
 from hpc_fl.errors import ConfigError, MicrobatchError, TraceError
-from hpc_fl.models.preserve import ModuleState
+from hpc_fl.models.trials.preserve import ModuleState
 from hpc_fl.parallel.memory import Footprint
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import free_per_group
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.training.determinism import restored_generators
 
 
 def plan_split(

@@ -11,6 +11,7 @@ import torch
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
@@ -20,12 +21,11 @@ from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, init
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.errors import TraceError
 from hpc_fl.models.deferred import deferred_tensors
-from hpc_fl.models.preserve import ModuleState
+from hpc_fl.models.trials.preserve import ModuleState
 from hpc_fl.parallel import display
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, room_of_stages
 from hpc_fl.parallel.untraced import UntracedPlan, UntracedSplit, make_untraced_plan
-from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward, default_backward
 

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Output
-from hpc_fl.models.object_state import ObjectState
+from hpc_fl.models.trials.object_state import ObjectState
 
 Attributes = dict[tuple[str, str], Any]
 """The values of plain attributes, by the name of the layer and that of the attribute."""

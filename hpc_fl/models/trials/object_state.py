@@ -32,7 +32,7 @@ from torch import Tensor, nn
 
 from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.slots import named_tensors
-from hpc_fl.models.preserve import digest
+from hpc_fl.models.trials.preserve import digest
 
 _IMMUTABLE: Final = (
     int, float, complex, str, bytes, type(None), Enum, range, np.generic, torch.dtype, torch.device,

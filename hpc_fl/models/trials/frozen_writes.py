@@ -19,7 +19,7 @@ from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.slots import ModelShare, Slot, as_bytes
-from hpc_fl.models.preserve import digest_in_place, preserved_buffers
+from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
 
 _SMALL_BYTES: Final = 16 << 20
 """Frozen parameters of this size may always be copied for a trial."""
