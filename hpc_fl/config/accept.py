@@ -15,11 +15,19 @@ from hpc_fl.config.torch_names import did_you_mean
 NOISE_WITHOUT_GUARANTEE: Final = "noise_without_guarantee"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
+SHARED_ATTRIBUTES: Final = "shared_attributes"
+FIRST_CALL: Final = "initialisation_at_first_call"
+UNSHARED_FROZEN: Final = "frozen_parameters_differ"
+UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
     TWO_SITES: "Secure aggregation runs with fewer than three sites, so each can compute the other's update.",
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
+    SHARED_ATTRIBUTES: "The parties of a rank share the tensors that `forward` keeps in plain attributes.",
+    FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
+    UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
+    UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
 }
 """The meaning of each entry."""
 

@@ -1,13 +1,35 @@
 """Restoring and seeding the global generators of torch, NumPy and :mod:`random` around a block."""
 
 import random
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
 import torch
 
-from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.rng import GLOBAL_GENERATORS, key
+
+
+@contextmanager
+def seeded_numpy(seed: int, *, enabled: bool = True) -> Iterator[None]:
+    """Seed the global generators of NumPy and :mod:`random` for the block, and then restore them.
+
+    A script's callbacks may rely on a stream that the script has seeded alike on all ranks.
+    """
+    if not enabled:
+        yield
+        return
+    python_state = random.getstate()
+    numpy_state = np.random.get_state(legacy=False)  # noqa: NPY002
+    # NumPy takes 32 bits. They are hashed, since torch has the same algorithm and would give the same stream.
+    np.random.seed(key(seed) >> 32)  # noqa: NPY002
+    random.seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def restored_generators() -> ExitStack:

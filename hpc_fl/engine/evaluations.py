@@ -3,13 +3,17 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.gradients import preserved_freezing
+from hpc_fl.core.rng import key
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.training.evaluation.evaluate import Scores
+from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.seeding import Stream
 
 
 @dataclass(eq=False, kw_only=True)
@@ -26,6 +30,7 @@ class RoundEvaluations:
         clock: Learns how long an evaluation takes, in order to stop before the job's time limit.
         spans: Times the evaluations for the records.
         every: The number of rounds between two planned evaluations.
+        work: Has the seed for a model that draws from NumPy or :mod:`random` in evaluation.
     """
 
     rounds: Rounds
@@ -34,6 +39,7 @@ class RoundEvaluations:
     clock: RoundClock
     spans: Spans
     every: int
+    work: LocalWork
     _latest: Scores | None = field(default=None, init=False)
     _last_round_has_scores: bool = field(default=False, init=False)
 
@@ -81,7 +87,13 @@ class RoundEvaluations:
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
         guarded_parameters = self.rounds.model.parameters if self.rounds.is_private else ()
-        with self.spans("evaluate"), self.clock.timing("evaluate"), preserved_freezing(guarded_parameters):
+        with (
+            self.spans("evaluate"),
+            self.clock.timing("evaluate"),
+            self.rounds.buffers.attributes.outside_parties(),
+            seeded_numpy(key(self.work.seed, Stream.EVALUATION), enabled=self.work.seeds_numpy),
+            preserved_freezing(guarded_parameters),
+        ):
             if exact:
                 return self.rounds.evaluate()
             return self.rounds.estimate()

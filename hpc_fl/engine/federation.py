@@ -88,6 +88,7 @@ class Federation:
         self._config = context.config
         self._transport = context.world
         self._spans = context.spans
+        self._work = context.work
         self._recorder = recorder
         self._elapsed = 0.0
         self._evaluates_every = context.config.evaluate.every or 1
@@ -137,6 +138,7 @@ class Federation:
             clock=self._clock,
             spans=self._spans,
             every=self._evaluates_every,
+            work=self._work,
         )
         with self._training(signals) as train:
             self.checkpointer.store_frozen()

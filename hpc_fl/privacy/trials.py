@@ -10,13 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from torch import nn
 
 from hpc_fl.data.batch import Batch
-from hpc_fl.models.trials.forward import trial_forward
+from hpc_fl.models.trials.forward import copies_inputs, give_copies_of_inputs, trial_forward
+from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.models.trials.preserve import Digest, ModuleState
+from hpc_fl.models.trials.set_up import as_set_up
 from hpc_fl.privacy.public_batch import run_on_public_batch
 from hpc_fl.training.objectives.probe import find_call
 
@@ -28,11 +31,13 @@ class TrialFindings:
     Attributes:
         leaking: The tensors into which the model writes private rows outside the mechanism.
         first_call: The tensors that the model sets in its first call only, which had made-up samples.
+        frozen: The parameters that the model freezes in its first call only.
         constants: The digests that the module's first guard has taken. An elastic run keeps its module.
     """
 
     leaking: set[str] = field(default_factory=set)
     first_call: set[str] = field(default_factory=set)
+    frozen: set[str] = field(default_factory=set)
     constants: dict[str, Digest] | None = None
 
 
@@ -46,20 +51,26 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
     findings = TrialFindings()
 
     # Make the first call on made-up samples. `public` has the digest of each tensor that this call changes.
+    rehearse = partial(_rehearse, module, batch)
     initial = ModuleState(module)
-    _rehearse(module, batch)
-    public = initial.changed()
-    assigned = initial.assigned_attributes()
-    initial.restore_values()
-    del initial  # Only one copy of the model is held at a time.
+    with as_set_up(module, rehearse):
+        rehearse()
+        public = initial.changed()
+        assigned = initial.assigned_attributes()
+        initial.restore_values()
+        del initial  # Only one copy of the model is held at a time.
+    findings.frozen = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
     prepared = ModuleState(module)
+    objects = ObjectState(module, light=True)
 
     yield findings
 
     # `private` has the digest of each tensor that the block's passes on private rows have changed.
     private = prepared.changed()
     findings.first_call = (public.keys() - private.keys()) | (assigned - prepared.assigned_attributes())
+    overwrites_inputs = copies_inputs(module)
     prepared.restore()
+    objects.restore()
 
     # What training writes to a trainable parameter is clipped with the update, or is checked by DP-SGD.
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
@@ -70,6 +81,9 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
     if constants and not findings.leaking:  # Every call writes the same values, as with a fixed mask.
         _rehearse(module, batch)
         prepared.restore_values(keep=constants)
+        objects.restore()
+    if overwrites_inputs:
+        give_copies_of_inputs(module)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.party_attributes import PartyAttributes
 from hpc_fl.training.rounding import Rounding
 
 Received: TypeAlias = Tensor | Sequence[Tensor]
@@ -44,6 +45,7 @@ class LocalWork:
         accumulate: The number of parts into which a step's batch is split for gradient accumulation.
         group_size: Returns how many parties vmap may train at once, given the peak bytes of one party's
             backward pass. None limits a group by its parameters alone, as suits a CPU.
+        seeds_numpy: Whether the generators of NumPy and :mod:`random` are seeded like torch's.
     """
 
     steps: LocalSteps
@@ -56,6 +58,7 @@ class LocalWork:
     variance_reduced: bool = False
     accumulate: int = 1
     group_size: Callable[[int], int] | None = None
+    seeds_numpy: bool = True
 
 
 class StepHook:
@@ -133,14 +136,16 @@ class LocalBuffers:
         self._model = model
         self._initial = model.local_state()
         self._kept: PartyStates = {}
+        self.attributes = PartyAttributes(model)
+        """What each party's steps have set in the module's Python attributes."""
         self.function_state: PartyStates = {}
         """Under ``training.local``, each party's packed ``context.state``."""
         self.function_metrics: dict[int, dict[str, float]] = {}
         """Under ``training.local``, the metrics of each party that has trained since the last record."""
         self.function_rounding = Rounding()
         """Under ``training.local``, what 16-bit weights have kept of the function's steps."""
-        self.function_unfrozen: set[str] = set()
-        """Under ``training.local``, the parameters that were built frozen and the function has unfrozen."""
+        self.unfrozen: set[str] = set()
+        """The parameters that were built frozen, and that a party's training has unfrozen."""
         self.secure_sum: Callable[[Tensor, Sequence[int]], None] | None = None
         """Under secure aggregation, sums a float64 host tensor over the ranks in place. The tensor holds the
         summed state of the given parties, and then their number.

@@ -47,8 +47,8 @@ class FlatModel:
         rules: Buffer rules that override the defaults, by :mod:`fnmatch` pattern; the first match wins. An
             integer buffer with the rule ``mean`` is rounded to nearest.
         changing: The names of the buffers that training changes, as found by
-            :func:`hpc_fl.models.trials.forward.trial_forward`. The default is the running statistics of torch's
-            normalisation layers. A frozen parameter that is named here is treated like a ``local`` buffer.
+            a trial forward pass. The default is the running statistics of torch's normalisation layers. A
+            frozen parameter that is named here is treated like a ``local`` buffer.
         share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
             rules then cover only this part. A callable share also computes the forward pass.
         personal: Name patterns of the parameters and changing buffers that each party keeps for itself. They
@@ -252,9 +252,9 @@ class FlatModel:
             return nullcontext()
         return torch.autocast(self.device.type, self.autocast, cache_enabled=cache)
 
-    def twin(self) -> FlatModel:
-        """Return an independent FlatModel of a deep copy of the module, with the same options."""
-        return FlatModel(deepcopy(self.module), *self._options)
+    def twin(self, shared: Collection[Tensor] = ()) -> FlatModel:
+        """Return a FlatModel of a deep copy of the module, with the same options and ``shared`` constants."""
+        return FlatModel(deepcopy(self.module, {id(tensor): tensor for tensor in shared}), *self._options)
 
     @property
     def parameters(self) -> tuple[nn.Parameter, ...]:
@@ -390,6 +390,10 @@ class FlatModel:
                     "and would never be trained. Create the FlatModel and the optimiser while it has "
                     "requires_grad=True; it may be frozen and unfrozen after that."
                 )
+
+    def unfrozen(self) -> list[str]:
+        """Return the names of the parameters that were frozen at first, and now require a gradient."""
+        return [name for name, parameter in self._left_out.items() if parameter.requires_grad]
 
     def frozen_segments(self) -> list[Segment]:
         """Return the segments that are frozen now, and had no gradient at :meth:`collect_grads`."""

@@ -43,6 +43,7 @@ from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.strategies import Distil
 from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.party_attributes import PartyAttributes
 
 
 def make_loop_callbacks(
@@ -134,6 +135,7 @@ def make_distillation(
     transport: Transport,
     ledger: Ledger,
     spans: Spans,
+    attributes: PartyAttributes,
 ) -> Distillation:
     """Build the callback of ``strategy: distil``. Every rank must call this.
 
@@ -146,6 +148,7 @@ def make_distillation(
         shared = _shared_samples(pattern, parties.dataset, transport).to(model.device)
     return Distillation(
         options=strategy,
+        attributes=attributes,
         model=model,
         work=work,
         transport=transport,

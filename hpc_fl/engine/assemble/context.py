@@ -32,12 +32,13 @@ from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.models.attributes import check_attributes
 from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
@@ -301,7 +302,7 @@ def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionS
     if context.stages is not None:
         evaluate = context.stages.around(evaluate)
     return FunctionScorer(
-        function=IsolatedFunction(evaluate, context.model, config.seed),
+        function=IsolatedFunction(evaluate, context.model, config.seed, seeds_numpy=context.work.seeds_numpy),
         test=context.parties.test,
         store=context.parties.judged,
         device=context.model.input_device,
@@ -381,9 +382,13 @@ def _with_training(
     buffers = make_local_buffers(placed.config, flat)
     ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
-    with as_trial(guard):
+    accepted = placed.before.accepted.union(placed.config.accept)
+    with as_trial(flat, guard):
+        kept_attributes = check_attributes(placed, transport, accepted)
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
-    training_placement, store = place_training(config, parties, flat, work, given.callbacks, transport)
+    training_placement, store = place_training(
+        config, parties, flat, work, given.callbacks, transport, kept_attributes
+    )
     executors = ExecutorContext(
         config=config,
         store=store,
@@ -395,7 +400,8 @@ def _with_training(
         guard=guard,
         function=given.local,
         party_names=parties.names,
-        accepts_frozen_writes=FROZEN_WRITES in placed.before.accepted,
+        accepted=accepted,
+        moves_parties=training_placement.division is not None,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:

@@ -17,6 +17,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
+from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.config.compatibility import check_party_counts
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
@@ -30,7 +31,7 @@ from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
-from hpc_fl.engine.assemble.models.graphs import cache_warnings, mask_warnings
+from hpc_fl.engine.assemble.models.graphs import mask_warnings
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
@@ -42,7 +43,8 @@ from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
 from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError, few
+from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
 from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import room_for_residents
 
@@ -94,13 +96,14 @@ def module_for_parties(
     else:
         built = kept.get((device, parties.dataset.classes), build)
 
-    warnings = [
-        *built.warnings,
-        *cache_warnings(built.module, built.trial.call, built.emptied_caches, parties),
-    ]
     if built.has_node_masks:
-        warnings += mask_warnings(asked, built.trial.call, parties)
-    built = replace(built, warnings=tuple(warnings))
+        built = replace(built, warnings=(*built.warnings, *mask_warnings(asked, built.trial.call, parties)))
+    if built.initialised and FIRST_CALL not in (*asked.accept, *before.accepted):
+        raise ModelError(
+            f"the model initialises {few(built.initialised)} at its first call. Each new party would reset "
+            f"the trained values, or the run's trial would set them from two samples. {FIRST_CALL_ADVICE} "
+            f"{how_to_accept(FIRST_CALL, asked.accept)}"
+        )
 
     built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:

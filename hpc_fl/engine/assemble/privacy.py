@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from hpc_fl.checkpoint.agreement import on_root
@@ -23,6 +23,7 @@ from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.callbacks.privacy_store import AccountStore
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError, ConfigError, few
+from hpc_fl.models.trials.undo import trial
 from hpc_fl.privacy.account import Account, scale_calls, without_sampling
 from hpc_fl.privacy.model_guard import EARLIER_EPSILONS, ModelGuard, OnLeak
 from hpc_fl.privacy.record import Calls, PrivacyRecord
@@ -90,9 +91,11 @@ def _accepts_no_guarantee(config: Config, before: ResumeInfo) -> bool:
     return NOISE_WITHOUT_GUARANTEE in (*config.accept, *before.accepted)
 
 
-def as_trial(guard: ModelGuard | None) -> AbstractContextManager[None]:
-    """Return :meth:`ModelGuard.trial`, or a context that does nothing for a run without noise."""
-    return nullcontext() if guard is None else guard.trial()
+@contextmanager
+def as_trial(model: FlatModel, guard: ModelGuard | None) -> Iterator[None]:
+    """Undo what the block's passes do to a placed model. In a run with noise, ``guard`` checks the result."""
+    with nullcontext() if guard is None else guard.trial(), trial(model.module):
+        yield
 
 
 def first_call_notices(built: BuiltModule) -> Iterator[str]:

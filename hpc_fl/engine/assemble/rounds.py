@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, cast
 
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
+from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
+from hpc_fl.core.generators import seeded_numpy
+from hpc_fl.core.rng import key
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.data_privacy import is_private
@@ -48,7 +52,7 @@ from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.visits import Visits
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.exchange import Exchange, PayloadExchange
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
@@ -67,6 +71,7 @@ from hpc_fl.training.executors.cocoa import Cocoa
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoch
 from hpc_fl.training.objectives.objective import reads_batches
+from hpc_fl.training.seeding import Stream
 
 
 def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None) -> Rounds:
@@ -127,7 +132,12 @@ def _freezing_callbacks(context: RunContext, rounds: Rounds) -> list[Callback]:
     """Return the callbacks that follow the freezing and unfreezing of layers. Every rank must call this."""
     if context.config.mode is Mode.VERTICAL:  # Its parties step their own layers, and exchange none.
         return []
-    unfrozen = UnfrozenLayers(context.model, context.buffers.function_unfrozen, rounds.warnings.append)
+
+    def refuse(text: str) -> None:
+        raise ModelError(f"{text} {how_to_accept(UNTRAINED_LAYERS, context.config.accept)}")
+
+    report = rounds.warnings.append if UNTRAINED_LAYERS in context.executors.accepted else refuse
+    unfrozen = UnfrozenLayers(context.model, context.buffers.unfrozen, report)
     # Sites do not tell each other what their callbacks do.
     if not isinstance(rounds, GlobalModelRounds) or context.config.data.local:
         return [unfrozen]
@@ -162,6 +172,15 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
     if streams(strategy):
         return _streaming(context, cast(DiLoCo, strategy), measured)
     return _global_model(context, strategy, measured)
+
+
+@contextmanager
+def _trying_evaluator(context: RunContext) -> Iterator[None]:
+    """Surround the building of an evaluator, which scores the initial model and tries its metrics."""
+    work = context.work
+    numpy_seed = seeded_numpy(key(work.seed, Stream.EVALUATION), enabled=work.seeds_numpy)
+    with as_trial(context.model, context.executors.guard), numpy_seed:
+        yield
 
 
 def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[str, Any]:
@@ -212,9 +231,9 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
             )
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
-        extra_pass = make_executor(
-            replace(context.executors, function=None), model, work, LocalBuffers(model)
-        )
+        extra_buffers = LocalBuffers(model)
+        extra_buffers.attributes = context.buffers.attributes  # Both passes change the one module.
+        extra_pass = make_executor(replace(context.executors, function=None), model, work, extra_buffers)
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
 
     # In the other modes, the scheduler applies ``cohort.first`` and ``cohort.within``.
@@ -225,7 +244,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     measure = Measure(
         model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, batch_size
     )
-    with as_trial(context.executors.guard):  # An evaluator tries its metrics.
+    with _trying_evaluator(context):
         evaluator = make_global_evaluator(context, strategy, metrics)
     return GlobalModelRounds(
         samples=parties.sizes,
@@ -274,7 +293,7 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
         yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
     if strategy.is_of_family("distillation"):
         parts = context.work, context.parties, context.transport, context.ledger, context.spans
-        yield make_distillation(cast(Distil, strategy), model, *parts)
+        yield make_distillation(cast(Distil, strategy), model, *parts, context.buffers.attributes)
     if config.training.prune is not None:
         yield make_pruning(config.training.prune, model, stale_starts=config.mode.trains_in_background)
     if isinstance(context.executor, Cocoa):
@@ -287,7 +306,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     transport = declare(context.transport, PARTY_MODELS)
     exchange_context = replace(context.exchange_context(), transport=transport)
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
-    with as_trial(context.executors.guard):
+    with _trying_evaluator(context):
         evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
     exchange = make_gossip_exchange(exchange_context, strategy, context.schedule)
     estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
@@ -334,7 +353,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     ]
     local = context.config.exchange.error_feedback.local
     strategy = with_round(strategy, Round(lookahead=fragments[0].exchange.lookahead))
-    with as_trial(context.executors.guard):
+    with _trying_evaluator(context):
         evaluator = make_evaluator(Evaluator, context, metrics)
     return StreamingRounds(
         transport=context.transport,

@@ -22,10 +22,11 @@ from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.models.compiled import eager_trial
+from hpc_fl.models.trials.undo import trial
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.strategies.delay import TRAIN
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
-from hpc_fl.training.evaluation.measure import Values, evaluation_mode, loading_weights
+from hpc_fl.training.evaluation.measure import Values, loading_weights
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +128,7 @@ class CodecNoise(ServerCallback):
         with ExitStack() as undo:
             if self.keeps_working_model:
                 undo.callback(model.values.copy_, _host_copy(model.values))
-            undo.enter_context(evaluation_mode(model.module))
+            undo.enter_context(trial(model.module, weights=False))
             self._load(params)
             undo.enter_context(eager_trial())
             undo.callback(self._load, params)

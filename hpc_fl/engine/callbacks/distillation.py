@@ -29,6 +29,7 @@ from hpc_fl.training.evaluation.measure import Measure, loading_weights
 from hpc_fl.training.executor import LocalWork, Trained
 from hpc_fl.training.objectives.losses import CrossEntropy
 from hpc_fl.training.objectives.objective import standard_loss
+from hpc_fl.training.party_attributes import PartyAttributes
 
 
 @dataclass(eq=False, kw_only=True)
@@ -42,6 +43,7 @@ class Distillation(Callback):
     Attributes:
         options: The strategy, with the number of steps and the temperature.
         model: The working model.
+        attributes: The parties' attributes in that model, which the distillation must not change.
         work: The optimiser, the loss and the batch size.
         transport: The ranks that take part.
         ledger: Counts the bytes that are sent.
@@ -55,6 +57,7 @@ class Distillation(Callback):
 
     options: Distil
     model: FlatModel
+    attributes: PartyAttributes
     work: LocalWork
     transport: Transport
     ledger: Ledger
@@ -89,7 +92,7 @@ class Distillation(Callback):
 
     def after_server_step(self, params: Tensor, round_: Round) -> None:
         """Train the global model on the teachers' combined outputs."""
-        with self.spans("train"):
+        with self.spans("train"), self.attributes.outside_parties():
             self._keep_accepted(round_)
             samples = self._samples()
             self.model.module.eval()

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 
 import numpy as np
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
@@ -21,32 +21,27 @@ from hpc_fl.training.optim import preserve_values
 
 
 class UnfrozenLayers(Callback):
-    """Warns once if a parameter that was built frozen, and so is in no update, is unfrozen.
+    """Reports once that a parameter that was built frozen, and so is in no update, is unfrozen.
 
     Args:
         model: The rank's model.
-        by_function: The live set of the parameters that the user's training function has unfrozen.
-        warn: Receives the warning.
+        by_parties: The live set of the parameters that a party's training has unfrozen.
+        report: Receives the description, and may raise.
     """
 
     may_run_late = True
 
-    def __init__(self, model: FlatModel, by_function: set[str], warn: Callable[[str], None]) -> None:
-        self._by_function = by_function
-        self._warn = warn
-        self._watched = {
-            name: tensor for name, tensor in model.frozen().items() if isinstance(tensor, nn.Parameter)
-        }
+    def __init__(self, model: FlatModel, by_parties: set[str], report: Callable[[str], None]) -> None:
+        self._model = model
+        self._by_parties = by_parties
+        self._report = report
+        self._has_reported = False
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
-        unfrozen = [
-            name
-            for name, parameter in self._watched.items()
-            if parameter.requires_grad or name in self._by_function
-        ]
-        if unfrozen:
-            self._watched = {}
-            self._warn(
+        unfrozen = sorted(self._by_parties.union(self._model.unfrozen()))
+        if unfrozen and not self._has_reported:
+            self._has_reported = True
+            self._report(
                 f"the run does not train {few(unfrozen)}: what is frozen when the model is built, or by its "
                 "train method, cannot be unfrozen later. If it should train, start a new run in which it has "
                 "requires_grad=True, and set that to False in a callback's before_round while it must not."

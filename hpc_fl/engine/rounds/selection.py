@@ -92,7 +92,8 @@ class HighestLoss(Selection):
                 self.model.load(params)
                 self.buffers.enter(party)
             # The sum of the party's losses, and its number of loss terms.
-            total, count = self.measure.by_parties(store, [party])[0, 0]
+            with self.buffers.attributes.outside_parties():
+                total, count = self.measure.by_parties(store, [party])[0, 0]
             losses[place] = total / count if count else -np.inf
         # Each loss is known to one rank, so the sum over the ranks completes the array.
         self.measure.reduce(losses, "control")

@@ -16,6 +16,7 @@ from torch.nn import functional as F  # noqa: N812
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import below, key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.exchange.robust.consensus import median_over_ranks
@@ -119,6 +120,14 @@ class StudentTrainer:
             answers: The teacher's outputs for ``samples.x``.
             round_: The round, which determines the learning rate and the batches.
         """
+        # The index of this rank's first sample gives each rank dropout masks of its own.
+        first = int(np.argmax(samples.mine >= 0))
+        seed = key(key(self.work.seed, first), Stream.DISTIL, round_)
+        seed_generators(seed, self.model.devices)
+        with seeded_numpy(seed, enabled=self.work.seeds_numpy):
+            self._take_steps(samples, answers, round_)
+
+    def _take_steps(self, samples: Samples, answers: Tensor, round_: int) -> None:
         model = self.model
         total = len(samples.mine)
         optimizer = self.work.optimizer
@@ -126,9 +135,6 @@ class StudentTrainer:
         self._norms = [
             layer for layer in model.module.modules() if isinstance(layer, nn.BatchNorm1d) and layer.training
         ]
-        # The index of this rank's first sample gives each rank dropout masks of its own.
-        first = int(np.argmax(samples.mine >= 0))
-        seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
 
         # The optimiser works on views of the flat parameters, one for each of the module's parameters.
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]

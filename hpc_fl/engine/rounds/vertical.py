@@ -31,6 +31,7 @@ from hpc_fl.comm.gate.kinds.parties import ACTIVATIONS, VERTICAL_RESULTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.core.flat.segments import as_real
+from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import cast_input
 from hpc_fl.core.state import PartyStates
@@ -219,7 +220,8 @@ class VerticalRounds(Rounds):
         if sums is not None:
             # Only the label owner has the sum. Its top takes the seed after those of the parties' towers.
             seed_generators(key(stream, self.parties), [self.model.device])
-            outputs = self._top_outputs(sums.requires_grad_())
+            with seeded_numpy(key(stream, self.parties), enabled=self.work.seeds_numpy):
+                outputs = self._top_outputs(sums.requires_grad_())
             top_loss = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
             top_loss.backward()  # type: ignore[no-untyped-call]
             loss = top_loss.detach()
@@ -239,7 +241,8 @@ class VerticalRounds(Rounds):
         outputs = []
         for (party, tower), features in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
-            activations = tower(features)
+            with seeded_numpy(key(stream, party), enabled=self.work.seeds_numpy):
+                activations = tower(features)
             is_protected = (self.transforms or self.mechanism) is not None
             if party != self._label_owner and is_protected:
                 activations = self._link.protect(_to_float32(activations), party, number)

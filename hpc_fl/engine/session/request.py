@@ -44,6 +44,8 @@ class Request:
     evaluate: EvaluationFunction | None = None
     token: object = field(default_factory=object)
     """Identifies the call across its sessions, without keeping its arguments alive."""
+    frozen: set[str] = field(default_factory=set)
+    """The parameters that callbacks had frozen when the last session ended."""
 
     def session(
         self,
@@ -70,6 +72,7 @@ class Request:
             callbacks=self.callbacks,
             local=self.local,
             evaluate=self.evaluate,
+            frozen=self.frozen,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)
         return session

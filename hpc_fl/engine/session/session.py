@@ -18,6 +18,7 @@ from hpc_fl.checkpoint.identity import require_same_model
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_checkpoint
 from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.split.original_parameters import OriginalParameters
+from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate.failures import show_own_notes
 from hpc_fl.comm.runtime import StopSignals, is_torch
 from hpc_fl.comm.staging import with_staging
@@ -94,7 +95,8 @@ class Session:
     Every rank must build one with equal arguments and call :meth:`run`. The arguments are those of
     :func:`train`. In addition, ``held`` keeps the run folder locked until it is closed, ``placement``
     assigns the parties to ranks, ``rules`` holds this rank's policy and settings, and ``elastic`` makes the
-    session one generation's part of an elastic run.
+    session one generation's part of an elastic run. ``frozen`` passes the names of the parameters that
+    callbacks have frozen from one session of a run to the next.
     """
 
     def __init__(
@@ -114,12 +116,14 @@ class Session:
         callbacks: Iterable[Callback] = (),
         local: LocalFunction | None = None,
         evaluate: EvaluationFunction | None = None,
+        frozen: set[str] | None = None,
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, supplied in objects.items() if supplied is not None)
         application = Application(config, transport, run_dir, resume, given, held)
         self._callbacks = tuple(callbacks)
+        self._frozen = set() if frozen is None else frozen
         self._on_regroup = None
         if elastic is not None:
             application = replace(application, job=elastic.job, resolved=elastic.resolved)
@@ -184,6 +188,7 @@ class Session:
 
             # 4. Build the round loop, ``self.federation``.
             self._build(metrics, given, elastic, resume=resume)
+            self._freeze_again(has_regrouped=elastic is not None and elastic.attempt.generation.number > 1)
             on_failure.pop_all()  # The set-up has succeeded, so the parties stay open.
 
     def run(self, signals: StopSignals | None = None) -> Result:
@@ -217,9 +222,13 @@ class Session:
             self._running = True
             try:
                 outcome = self.federation.run(signals)
+            except BaseException:
+                self._hand_over()
+                raise
             finally:
                 self.federation.rounds.halt()
             if outcome.placement is not None:
+                self._hand_over()
                 # Load balancing has ended this session. ``run_sessions`` continues with another one.
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
@@ -239,6 +248,26 @@ class Session:
         model = without_fast_layout(self.federation.module)
         student = None if self._student is None else without_fast_layout(self._student.model.module)
         return Result(model, outcome, self._folder.path, student, own_report, transport.rank)
+
+    def _hand_over(self) -> None:
+        """Remove the last party's attributes, and note what callbacks have frozen, for the next session."""
+        model = self.context.model
+        self.context.buffers.attributes.clear()
+        frozen = {name for name, parameter in model.module.named_parameters() if not parameter.requires_grad}
+        self._frozen.clear()
+        self._frozen.update(frozen - model.frozen().keys())
+
+    def _freeze_again(self, *, has_regrouped: bool) -> None:
+        """Freeze what callbacks have frozen in earlier sessions. Every rank must call this."""
+        frozen = self._frozen
+        # A newcomer's callbacks have missed the earlier rounds. Sites do not tell what their callbacks do.
+        if has_regrouped and not self.context.config.data.local:
+            by_rank = allgather_json(self.context.world, sorted(frozen))
+            if self._is_first:
+                frozen = frozen.union(*by_rank)
+        for name, parameter in self.context.model.module.named_parameters():
+            if name in frozen:
+                parameter.requires_grad_(False)
 
     def _write_ending(self, outcome: Outcome) -> None:
         """Write the model and the trace, and emit the run's last events."""

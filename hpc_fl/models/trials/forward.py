@@ -174,7 +174,7 @@ def _forward(
             f"tensor. {OWN_FUNCTIONS_ADVICE}"
         )
     if any(leaf._version != version for leaf, version in versions):
-        module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
+        give_copies_of_inputs(module)  # the module would overwrite the stored samples
     return returned, output, call
 
 
@@ -185,6 +185,17 @@ def _other_outputs(returned: object) -> tuple[Tensor, ...]:
         item.shape for item in unnamed if isinstance(item, Tensor) and item.dim() and not item.is_nested
     ]
     return tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
+
+
+def copies_inputs(module: nn.Module) -> bool:
+    """Return whether :func:`trial_forward` has found that the module changes its inputs in place."""
+    return _copy_inputs in module._forward_pre_hooks.values()
+
+
+def give_copies_of_inputs(module: nn.Module) -> None:
+    """Let the module get copies of its inputs from now on."""
+    if not copies_inputs(module):
+        module.register_forward_pre_hook(_copy_inputs)
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

@@ -15,14 +15,14 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.slots import ModelShare, Slot, as_bytes
-from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
+from hpc_fl.models.trials.preserve import digest_in_place
+from hpc_fl.models.trials.undo import has_small_frozen_part, trial
 
-_SMALL_BYTES: Final = 16 << 20
-"""Frozen parameters of this size may always be copied for a trial."""
 _CACHE_LINE: Final = 64
 _WATCHED_ELEMENTS: Final = 1 << 20
 _WATCHED_PER_TENSOR: Final = 4096
@@ -43,32 +43,25 @@ def frozen_parameters(module: nn.Module) -> dict[str, Tensor]:
 def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) -> frozenset[str]:
     """Return the frozen parameters that ``forward`` changes in a copy of the module with other weights.
 
-    The result is empty if the copy would need more memory than training does, or cannot be made or called. It
-    is also empty if ``forward`` counts in a Python attribute, since the writes may depend on that count.
+    The result is empty if the copy would need more memory than training does, or cannot be made or called.
     :class:`FrozenWatch` covers these modules.
     """
     frozen = frozen_parameters(module)
     parameters = list(module.parameters())
     if not frozen or any(type(param) is not nn.Parameter for param in parameters):  # deferred or quantised
         return frozenset()
-    trained_bytes = sum(param.nbytes for param in parameters if param.requires_grad)
-    total_bytes = sum(tensor.numel() * tensor.element_size() for tensor in (*parameters, *module.buffers()))
-    if total_bytes > 2 * trained_bytes + _SMALL_BYTES:
+    if not has_small_frozen_part(module):
         return frozenset()
 
-    gpus = list({param.device for param in parameters if param.is_cuda})
-    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=gpus), torch.no_grad():
+    with GLOBAL_GENERATORS, restored_generators(), torch.no_grad():
         try:
             twin = deepcopy(module).train()
             for param in twin.parameters():
                 if param.requires_grad:  # A teacher that equals its student would not move.
                     param.mul_(0.5).add_(0.05)
-            counters = _counters(twin)
             forward(twin)
         except Exception:
             return frozenset()
-    if _counters(twin) != counters:
-        return frozenset()
 
     after = dict(twin.named_parameters())
     return frozenset(
@@ -103,7 +96,7 @@ def overwritten_before_use(
 
     values = [param.data for param in parameters]
     modes = {layer: layer.training for layer in module.modules()}
-    with preserved_buffers(module):
+    with trial(module, weights=False):
         try:
             forgotten = all(forgets(training=training) for training in (True, True, False))
             # Integer parameters cannot hold NaN, so the trial says nothing about them.
@@ -113,12 +106,6 @@ def overwritten_before_use(
         finally:
             for param, value in zip(parameters, values, strict=True):
                 param.data = value
-            for layer, mode in modes.items():
-                layer.training = mode
-
-
-def _counters(module: nn.Module) -> list[int]:
-    return [value for layer in module.modules() for value in vars(layer).values() if type(value) is int]
 
 
 class FrozenWatch:

@@ -11,11 +11,11 @@ import random
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from operator import is_
+from operator import eq, is_
 from types import (
     BuiltinFunctionType,
     FunctionType,
@@ -24,16 +24,19 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.utils import _pytree as pytree
 
 from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.models.trials.preserve import digest
 
+SCALARS: Final = (bool, int, float, str, type(None))
 _IMMUTABLE: Final = (
     int, float, complex, str, bytes, type(None), Enum, range, np.generic, torch.dtype, torch.device,
 )  # fmt: skip
@@ -44,147 +47,308 @@ _OF_THE_PROGRAM: Final = (
 _RESOURCES: Final = (io.IOBase, threading.Thread, type(threading.Lock()), type(threading.RLock()))
 """An object that holds one of these, such as a queue or a log writer, is shared with other code."""
 _TENSOR_HOOKS: Final = ("_backward_hooks", "_post_accumulate_grad_hooks")
-_UNSET: Final = object()
+_LIGHT_BYTES: Final = 64 << 10
+"""A light record copies no larger tensor or array, such as the scales of a quantised weight."""
+UNSET: Final = object()
+"""The value of an attribute or entry that does not exist."""
+
+
+class Place(NamedTuple):
+    """An attribute or entry ``key`` of the object at ``path``, or without a key that object's content."""
+
+    path: str
+    key: Any = None
+
+    def __str__(self) -> str:
+        parts = self.path.split(".")
+        if isinstance(self.key, str):
+            parts.append(self.key)
+        return ".".join(part for part in parts if part not in ("", "_parameters", "_buffers", "_modules"))
+
+
+class Change(NamedTuple):
+    """The present value of a place, and the name of the layer that holds it."""
+
+    value: Any
+    layer: str
+
+
+class _Dictionary(NamedTuple):
+    layer: str
+    live: dict[Any, Any]
+    saved: dict[Any, Any]
+
+
+class _Slot(NamedTuple):
+    """A value that is no entry of a dictionary. Without ``write``, a change cannot be undone."""
+
+    layer: str
+    read: Callable[[], Any]
+    write: Callable[[Any], object] | None
+    equal: Callable[[Any, Any], bool]
+    saved: Any
 
 
 class ObjectState:
-    """A record of the Python objects in a module, to which :meth:`restore` returns them."""
+    """A record of the Python objects in a module, to which :meth:`restore` returns them.
 
-    def __init__(self, module: nn.Module) -> None:
+    A lazy layer is left out, because it cannot be taken back to before its first call.
+
+    Args:
+        module: The module.
+        light: Whether to record only what ``forward`` keeps, at little cost. That leaves out the layers'
+            modes, the objects behind hooks, large arrays, and which tensor a parameter or buffer is.
+    """
+
+    def __init__(self, module: nn.Module, *, light: bool = False) -> None:
+        self._is_light = light
         self._registered: set[int] = set()
         for tensor in named_tensors(module).values():
             self._registered.update(map(id, (tensor, *inner_tensors(tensor))))
-        self._undo: list[Callable[[], object]] = []
-        self._opaque: list[tuple[object, object]] = []
-        seen: dict[int, object] = {}  # It keeps the objects alive, so that no address is used twice.
-        pending: list[object] = [module]
+        self._dictionaries: dict[str, _Dictionary] = {}
+        self._slots: dict[Place, _Slot] = {}
+
+        layers = dict(module.named_modules())
+        # It keeps the objects alive, so that no address is used twice.
+        self._seen: dict[int, object] = {id(layer): layer for layer in layers.values()}
+        for name, layer in layers.items():
+            if not any(map(is_lazy, (*layer._parameters.values(), *layer._buffers.values()))):
+                self._layer = name
+                self._record_all(layer, name)
+
+    def changes(self) -> dict[Place, Change]:
+        """Return the places that have another value than in the record."""
+        changes = {}
+        for path, (layer, live, saved) in self._dictionaries.items():
+            if (live or saved) and not _same_items(live, saved):
+                for key in saved | live:
+                    value = live.get(key, UNSET)
+                    before = saved.get(key, UNSET)
+                    if not _same_value(value, before) and not self._ignores(path, key, before):
+                        changes[Place(path, key)] = Change(value, layer)
+        for place, slot in self._slots.items():
+            value = slot.read()
+            if not slot.equal(value, slot.saved):
+                changes[place] = Change(value, slot.layer)
+        return changes
+
+    def restore(self, keep: Collection[Place] = ()) -> list[Place]:
+        """Undo the changes since the record but those in ``keep``, and return the ones that cannot be."""
+        for path, (_, live, saved) in self._dictionaries.items():
+            if (live or saved) and not _same_items(live, saved):
+                restored = dict(saved)
+                for key in saved | live:
+                    if Place(path, key) in keep or self._ignores(path, key, saved.get(key)):
+                        _set_item(restored, key, live.get(key, UNSET))
+                _refill(live, restored)
+
+        unrestored = []
+        for place, slot in self._slots.items():
+            if place in keep or slot.equal(slot.read(), slot.saved):
+                continue
+            if slot.write is None:
+                unrestored.append(place)
+            else:
+                slot.write(slot.saved)
+        return unrestored
+
+    def assign(self, place: Place, value: object) -> None:
+        """Give a place a value that :meth:`changes` has returned, unless the module lacks that place now."""
+        if (slot := self._slots.get(place)) is not None and slot.write is not None:
+            slot.write(value)
+        elif place.path in self._dictionaries:
+            self._dictionaries[place.path].live[place.key] = value
+
+    def _ignores(self, path: str, key: object, saved: object) -> bool:
+        if not self._is_light:
+            return False
+        is_mode = key == "training" and path == self._dictionaries[path].layer
+        return is_mode or (id(saved) in self._registered and path.endswith(("._parameters", "._buffers")))
+
+    def _record_all(self, layer: nn.Module, name: str) -> None:
+        """Record a layer and everything that it holds, apart from other layers."""
+        pending = list(self._record_object(layer, name))
         while pending:
-            obj = pending.pop()
-            if id(obj) in seen:
+            path, obj = pending.pop()
+            if id(obj) in self._seen:
                 continue
             with suppress(Exception):  # An object that refuses to be read is left as it is.
                 if not isinstance(obj, _IMMUTABLE + _OF_THE_PROGRAM):
-                    seen[id(obj)] = obj
-                    pending += self._record(obj)
+                    self._seen[id(obj)] = obj
+                    pending += self._record(obj, path)
 
-    def restore(self) -> list[str]:
-        """Undo the changes since the record, and return the types of the objects whose change remains."""
-        for undo in self._undo:
-            undo()
-        return [type(obj).__name__ for obj, before in self._opaque if _fingerprint(obj) != before]
+    def _watch(
+        self,
+        place: Place,
+        read: Callable[[], Any],
+        write: Callable[[Any], object] | None,
+        equal: Callable[[Any, Any], bool] = is_,
+    ) -> None:
+        saved = read()
+        if equal(read(), saved):  # A value that changes by itself is no state of the module.
+            self._slots[place] = _Slot(self._layer, read, write, equal, saved)
 
-    def _record(self, obj: Any) -> Iterable[object]:
-        """Note how to restore one object, and return the objects that it holds."""
+    def _watch_attribute(self, obj: object, path: str, name: str) -> None:
+        self._watch(Place(path, name), partial(getattr, obj, name), partial(setattr, obj, name))
+
+    def _record(self, obj: Any, path: str) -> Iterable[tuple[str, object]]:
+        """Note how to restore one object, and return the objects that it holds, with their paths."""
         if isinstance(obj, dict):
-            saved = dict(obj)
-            self._undo.append(partial(_restore_items, obj, saved))
-            return *saved.values(), getattr(obj, "__dict__", None)
+            self._dictionaries[path] = _Dictionary(self._layer, obj, dict(obj))
+            items = [*obj.items(), ("__dict__", getattr(obj, "__dict__", None))]
+            return () if self._is_light and path.endswith("_hooks") else _below(path, items)
         if isinstance(obj, list | deque | set | bytearray):
-            elements = list(obj)
-            self._undo.append(partial(_restore_elements, obj, elements))
-            return elements
+            self._watch(Place(path), partial(list, obj), partial(_refill, obj), _same_elements)
+            return _below(path, enumerate(obj))
         if isinstance(obj, tuple | frozenset):  # A subclass may have no length, as e3nn's Irrep has none.
-            return iter(obj)
+            return _below(path, enumerate(iter(obj)))
         if isinstance(obj, MethodType | partial):
-            return (obj.__self__,) if isinstance(obj, MethodType) else (obj.func, obj.args, obj.keywords)
+            bound = (obj.__self__,) if isinstance(obj, MethodType) else (obj.func, obj.args, obj.keywords)
+            return () if self._is_light else _below(path, enumerate(bound))
         if isinstance(obj, Tensor):
-            return self._record_tensor(obj)
-        return self._record_object(obj)
+            return self._record_tensor(obj, path)
+        return self._record_object(obj, path)
 
-    def _record_tensor(self, tensor: Tensor) -> Iterable[object]:
-        hooks = {name: dict(getattr(tensor, name) or {}) for name in _TENSOR_HOOKS}
-        self._undo.append(partial(_restore_hooks, tensor, hooks))
-        if id(tensor) not in self._registered and tensor.is_leaf and not tensor.is_inference():
-            saved = tensor.data, tensor.detach().to("cpu", copy=True), digest(tensor), tensor.requires_grad
-            self._undo.append(partial(_restore_tensor, tensor, *saved))
-        return (vars(tensor),)
+    def _record_tensor(self, tensor: Tensor, path: str) -> Iterable[tuple[str, object]]:
+        for name in _TENSOR_HOOKS:
+            write = partial(_write_hooks, tensor, name)
+            self._watch(Place(path, name), partial(_read_hooks, tensor, name), write, _same_items)
+        if tensor.is_leaf and not tensor.is_inference():
+            self._watch_attribute(tensor, path, "requires_grad")
+            if id(tensor) not in self._registered:
+                self._record_values(tensor, path)
+        return () if self._is_light and _is_ours(tensor) else [(path, vars(tensor))]
 
-    def _record_object(self, obj: object) -> Iterable[object]:
+    def _record_values(self, tensor: Tensor, path: str) -> None:
+        """Record a tensor that is neither a parameter nor a buffer, such as a mask in a plain attribute."""
+        memory = tensor.data
+
+        def write(values: Tensor) -> None:
+            tensor.data = memory.copy_(values)
+
+        self._watch_attribute(tensor, path, "grad")
+        if self._is_light and tensor.numel() * tensor.element_size() > _LIGHT_BYTES:
+            self._watch(Place(path), lambda: tensor._version, None, eq)
+            return
+        self._watch(Place(path), lambda: tensor.detach().to("cpu", copy=True), write, _same_tensor)
+        self._watch(Place(path, "device"), lambda: tensor.device, lambda _: write(tensor.data), eq)
+
+    def _record_object(self, obj: object, path: str) -> Iterable[tuple[str, object]]:
         """Like :meth:`_record`, for an object that is neither a container nor a tensor."""
-        if (undo := _value_restorer(obj)) is not None:
-            self._undo.append(undo)
+        if isinstance(obj, np.ndarray):
+            if obj.flags.writeable and not (self._is_light and obj.nbytes > _LIGHT_BYTES):
+                self._watch(Place(path), obj.copy, partial(np.copyto, obj), _same_bytes)
             return ()
+        if (accessors := _generator_accessors(obj)) is not None:
+            self._watch(Place(path), *accessors, eq)
+            return ()
+
         attributes = getattr(obj, "__dict__", None)
         kind = type(obj)
         if not isinstance(obj, nn.Module) and (
             kind.__module__.startswith("torch._")  # such as the caches of torch.compile
+            or (self._is_light and _is_ours(obj))
             or any(isinstance(value, _RESOURCES) for value in (obj, *(attributes or {}).values()))
         ):
             return ()
 
         slots = {
-            slot: _read_slot(slot, obj)
+            name: slot
             for base in kind.__mro__
             if "__slots__" in vars(base)
-            for slot in vars(base).values()
+            for name, slot in vars(base).items()
             if isinstance(slot, MemberDescriptorType)
         }
         if attributes is None and not slots:  # A change to such an object can be noticed, but not undone.
-            self._opaque.append((obj, _fingerprint(obj)))
+            if not self._is_light or isinstance(obj, Iterator):
+                self._watch(Place(path, kind.__name__), partial(_fingerprint, obj), None, eq)
             return ()
-        self._undo.append(partial(_restore_object, obj, kind, slots))
-        return attributes, *(value for value in slots.values() if value is not _UNSET)
+        self._watch_attribute(obj, path, "__class__")
+        for name, slot in slots.items():
+            self._watch(Place(path, name), partial(_read_slot, slot, obj), partial(_write_slot, slot, obj))
+        in_slots = [(name, _read_slot(slot, obj)) for name, slot in slots.items()]
+        return [(path, attributes), *_below(path, in_slots)]
 
 
-def _restore_items(live: dict[Any, Any], saved: dict[Any, Any]) -> None:
-    if len(live) != len(saved) or (saved and not _same([*live, *live.values()], [*saved, *saved.values()])):
-        live.clear()
-        live.update(saved)
+def _below(path: str, items: Iterable[tuple[object, object]]) -> list[tuple[str, object]]:
+    """Pair the values that can change with their paths."""
+    mutable = ((key, value) for key, value in items if type(value) not in SCALARS and value is not UNSET)
+    return [(f"{path}.{key!r}".replace("'", ""), value) for key, value in mutable]
 
 
-def _restore_elements(live: Any, saved: list[Any]) -> None:
-    if len(live) != len(saved) or not _same(live, saved):
-        live.clear()
-        (live.update if isinstance(live, set) else live.extend)(saved)
+def _is_ours(obj: object) -> bool:
+    return type(obj).__module__.startswith("hpc_fl.")
 
 
-def _same(firsts: Iterable[object], seconds: Iterable[object]) -> bool:
-    return all(map(is_, firsts, seconds))
+def _same_value(first: object, second: object) -> bool:
+    return first is second or (type(first) is type(second) and type(first) in SCALARS and first == second)
 
 
-def _restore_hooks(tensor: Tensor, hooks: dict[str, dict[int, Any]]) -> None:
-    for name, saved in hooks.items():
-        if (live := getattr(tensor, name)) is not None:
-            _restore_items(live, saved)
+def _same_elements(first: Collection[object], second: Collection[object]) -> bool:
+    return len(first) == len(second) and all(map(is_, first, second))
 
 
-def _restore_tensor(tensor: Tensor, memory: Tensor, values: Tensor, summary: object, trained: bool) -> None:
-    """Restore a tensor that is neither a parameter nor a buffer, such as a mask in a plain attribute."""
-    if digest(tensor) != summary or tensor.device != memory.device:
-        tensor.data = memory.copy_(values)
-    tensor.requires_grad_(trained)
-    tensor.grad = None
+def _same_items(first: dict[Any, Any], second: dict[Any, Any]) -> bool:
+    return _same_elements(first, second) and all(map(is_, first.values(), second.values()))
 
 
-def _restore_object(obj: object, kind: type, slots: dict[Any, object]) -> None:
-    if type(obj) is not kind:
-        obj.__class__ = kind
-    for slot, value in slots.items():
-        if value is not _UNSET:
-            slot.__set__(obj, value)
-        elif _read_slot(slot, obj) is not _UNSET:
-            slot.__delete__(obj)
+def _same_bytes(first: np.ndarray[Any, Any], second: np.ndarray[Any, Any]) -> bool:
+    return first.tobytes() == second.tobytes()
+
+
+def _same_tensor(first: Tensor, second: Tensor) -> bool:
+    return digest(first) == digest(second)
+
+
+def _set_item(items: dict[Any, Any], key: object, value: object) -> None:
+    if value is UNSET:
+        items.pop(key, None)
+    else:
+        items[key] = value
+
+
+def _refill(container: Any, content: Iterable[Any]) -> None:
+    container.clear()
+    (container.update if isinstance(container, dict | set) else container.extend)(content)
+
+
+def _read_hooks(tensor: Tensor, name: str) -> dict[int, Any]:
+    return dict(getattr(tensor, name) or {})
+
+
+def _write_hooks(tensor: Tensor, name: str, hooks: dict[int, Any]) -> None:
+    if (live := getattr(tensor, name)) is not None:
+        _refill(live, hooks)
 
 
 def _read_slot(slot: Any, obj: object) -> object:
     with suppress(AttributeError):
         return slot.__get__(obj)
-    return _UNSET
+    return UNSET
 
 
-def _value_restorer(obj: object) -> Callable[[], object] | None:
-    """Return the function that gives an array or a random generator its present state again."""
+def _write_slot(slot: Any, obj: object, value: object) -> None:
+    if value is UNSET:
+        slot.__delete__(obj)
+    else:
+        slot.__set__(obj, value)
+
+
+def _generator_accessors(obj: object) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+    """Return the functions that read and write a random generator's state as plain values."""
+    as_lists = partial(pytree.tree_map_only, np.ndarray, np.ndarray.tolist)
     match obj:
-        case np.ndarray():
-            return partial(np.copyto, obj, obj.copy()) if obj.flags.writeable else lambda: None
         case torch.Generator():
-            return partial(obj.set_state, obj.get_state())
+            return (
+                lambda: obj.get_state().numpy().tobytes().hex(),
+                lambda state: obj.set_state(torch.frombuffer(bytearray.fromhex(state), dtype=torch.uint8)),
+            )
         case random.Random():
-            return partial(obj.setstate, obj.getstate())
+            return obj.getstate, obj.setstate
         case np.random.RandomState():
-            return partial(obj.set_state, obj.get_state())
+            return lambda: as_lists(obj.get_state(legacy=False)), obj.set_state
         case np.random.Generator():
-            return partial(setattr, obj.bit_generator, "state", obj.bit_generator.state)
+            return lambda: as_lists(obj.bit_generator.state), partial(setattr, obj.bit_generator, "state")
     return None
 
 

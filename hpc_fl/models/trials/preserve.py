@@ -1,9 +1,9 @@
 """Undo what a trial pass does to a module's tensors, without keeping copies of them on a GPU."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -103,10 +103,44 @@ def _weighted_sum(tensor: Tensor) -> int:
     return int((sums * odd * odd).sum())
 
 
-class ModuleState:
-    """A record of a module's tensors and attributes, with a copy of their values in host memory."""
+class _Recorded(NamedTuple):
+    """A tensor with its memory, unless it is deferred, and with its snapshot, if one was taken."""
 
-    def __init__(self, module: nn.Module) -> None:
+    tensor: Tensor
+    memory: Tensor | None
+    values: Tensor | None
+
+    def is_in(self, tensor: Tensor) -> bool:
+        return not self._has_moved(tensor) if self.values is None else _equal(tensor, self.values)
+
+    def restore(self) -> None:
+        tensor = self.tensor
+        if self.memory is not None and self._has_moved(tensor):  # It may have become a view of the inputs.
+            tensor.data = self.memory
+        if self.values is None or _equal(tensor, self.values):
+            return
+        if isinstance(tensor, DeferredTensor):
+            tensor.data = self.values
+        else:
+            _copy_back(tensor, self.values)
+
+    def _has_moved(self, tensor: Tensor) -> bool:
+        if self.memory is None or is_packed(tensor) or tensor.layout != torch.strided:
+            return False
+        return _addresses(tensor) != _addresses(self.memory)
+
+
+def _addresses(tensor: Tensor) -> list[tuple[int, torch.Size]]:
+    return [(part.data_ptr(), part.shape) for part in parts_of(tensor)]
+
+
+class ModuleState:
+    """A record of a module's tensors and attributes, with a copy of their values in host memory.
+
+    Of a tensor that ``copies`` rejects, only an assignment to its ``.data`` is noticed and undone.
+    """
+
+    def __init__(self, module: nn.Module, copies: Callable[[Tensor], bool] = lambda _: True) -> None:
         self._module = module
         self._tensors = state_tensors(module)
         self._layers: list[tuple[dict[str, Any], dict[str, Any]]] = []
@@ -122,10 +156,10 @@ class ModuleState:
         self._attributes = _tensor_attributes(module)
         plain = (tensor for tensor in filter(_has_values, self._attributes.values()) if tensor.is_leaf)
         self._values = {
-            id(tensor): (
+            id(tensor): _Recorded(
                 tensor,
                 None if isinstance(tensor, DeferredTensor) else tensor.data,
-                _snapshot(tensor),
+                _snapshot(tensor) if copies(tensor) else None,
             )
             for tensor in (*self._tensors.values(), *plain)
             if _has_values(tensor)
@@ -138,7 +172,7 @@ class ModuleState:
             recorded_id = id(self._tensors.get(name))
             if recorded_id in self._shape_only or not _has_values(tensor):
                 continue
-            if recorded_id not in self._values or not _equal(tensor, self._values[recorded_id][2]):
+            if recorded_id not in self._values or not self._values[recorded_id].is_in(tensor):
                 digests[name] = digest(tensor)
         return digests
 
@@ -153,15 +187,9 @@ class ModuleState:
         Tensors that were added since stay, and so do the attributes that were assigned.
         """
         kept = {id(self._tensors.get(name)) for name in keep}
-        for tensor, memory, saved in self._values.values():
-            if id(tensor) in kept or _equal(tensor, saved):
-                continue
-            if isinstance(tensor, DeferredTensor):
-                tensor.data = saved
-                continue
-            if memory is not None:  # An assignment to .data may have made the tensor a view of its inputs.
-                tensor.data = memory
-            _copy_back(tensor, saved)
+        for recorded in self._values.values():
+            if id(recorded.tensor) not in kept:
+                recorded.restore()
 
         for name, tensor in self._tensors.items():
             owner, _, key = name.rpartition(".")

@@ -178,8 +178,9 @@ def _differing_gradient(capture: Capture, module: nn.Module, example: Arguments)
 
 def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
     """Return a small projection of each trainable parameter's gradient, holding one gradient at a time."""
+    outputs = seeded_outputs(run, next(param for param in module.parameters() if param.requires_grad).device)
+    # The pass may have frozen some.
     trained = {name: param for name, param in module.named_parameters() if param.requires_grad}
-    outputs = seeded_outputs(run, next(iter(trained.values())).device)
     if not outputs:
         raise TraceError(
             "nothing that it returns depends on its parameters when it is traced",

@@ -1,6 +1,5 @@
 """Calls the user's own evaluation function, and undoes what it does to the model and the generators."""
 
-import random
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -8,22 +7,21 @@ from functools import partial
 from math import ceil
 from typing import Any, TypeAlias
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from hpc_fl.core.activity import evaluating
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.generators import restored_generators
+from hpc_fl.core.generators import restored_generators, seeded_numpy
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE, InitialWeights
-from hpc_fl.models.trials.input_cache import attributes_of, drawn_at_first_call, emptied_caches
 from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
+from hpc_fl.models.trials.set_up import drawn_at_first_call, holds_arrays
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executors.function import SampleCount
 from hpc_fl.training.executors.isolation import Isolation
@@ -84,15 +82,19 @@ class IsolatedFunction:
         function: The user's function.
         model: The model, which the caller loads and puts into evaluation mode.
         seed: The run's seed. A call draws the same numbers in every round and on every rank.
+        seeds_numpy: Whether that also holds for the draws from NumPy and :mod:`random`.
 
     Attributes:
         rounds_done: The round that the function is told.
     """
 
-    def __init__(self, function: EvaluationFunction, model: FlatModel, seed: int) -> None:
+    def __init__(
+        self, function: EvaluationFunction, model: FlatModel, seed: int, *, seeds_numpy: bool
+    ) -> None:
         self._function = function
         self._model = model
         self._seed = seed
+        self._seeds_numpy = seeds_numpy
         self._isolation = Isolation()
         self.rounds_done = 0
 
@@ -125,15 +127,17 @@ class IsolatedFunction:
                 return _as_scores(call(0))
 
         # A first call may initialise weights or draw tensors. Undoing it would lose them, so that is refused.
-        attributes = attributes_of(module)
+        objects = ObjectState(module, light=True)
         with _undone(self._model):
             weights = InitialWeights(module)
             scores = _as_scores(call(0))
-            has_new_tensors = bool(emptied_caches(module, attributes))
+            has_new_tensors = any(holds_arrays(change.value) for change in objects.changes().values())
             initialised = weights.set_only_once(partial(call, 0))
         if has_new_tensors and not initialised:
             with _undone(self._model):
-                initialised = drawn_at_first_call(module, call)
+                initialised = sorted(
+                    map(str, drawn_at_first_call(module, partial(_call_afresh, module, call)))
+                )
         if initialised:
             raise ModelError(
                 f"the model initialises {few(initialised)} at its first call, which no run makes with both "
@@ -146,10 +150,15 @@ class IsolatedFunction:
         model = self._model
         seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1, draw)
         casting = model.casting(cache=False)
-        with restored_generators(), self._isolation.party(context.device), torch.no_grad(), casting:
+        numpy_seed = seeded_numpy(seed, enabled=self._seeds_numpy)
+        with (
+            restored_generators(),
+            numpy_seed,
+            self._isolation.party(context.device),
+            torch.no_grad(),
+            casting,
+        ):
             seed_generators(seed, model.devices)
-            np.random.seed(key(seed) >> 32)  # noqa: NPY002 - it takes 32 bits
-            random.seed(seed)
             try:
                 return self._function(model.module, batches, context)
             except RuntimeError as error:
@@ -159,6 +168,11 @@ class IsolatedFunction:
                     f"evaluate.function: {str(error).rstrip('.')}. The function runs under torch.no_grad(). "
                     "Decorate it with @torch.enable_grad() if it differentiates."
                 ) from error
+
+
+def _call_afresh(module: nn.Module, call: Callable[[int], object], draw: int) -> None:
+    call(draw)
+    module.train().eval()  # This clears the caches of derived weights.
 
 
 @contextmanager
@@ -181,7 +195,7 @@ def _undone(model: FlatModel) -> Iterator[None]:
 
     with preserved_buffers(module):
         yield
-        unrestored = objects.restore()
+        unrestored = list(map(str, objects.restore()))
         for tensor, memory, grad, requires_grad in before:  # This undoes casts, moves and backward passes.
             tensor.grad = None
             tensor.data = memory

@@ -4,8 +4,8 @@ import logging
 import math
 import platform
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -17,10 +17,10 @@ from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
+from hpc_fl.models.trials.undo import has_small_frozen_part, trial
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
 from hpc_fl.training.executors.batched import (
     VmapExecutor,
@@ -93,7 +93,7 @@ def measure_fastest_executor(
     results.
 
     Args:
-        model: The model. Its values, its buffers and the global generators are restored after the trials.
+        model: The model, which is the same afterwards.
         store: The hosted parties' samples.
         work: The local training to time.
         transport: The ranks.
@@ -117,21 +117,35 @@ def measure_fastest_executor(
 
     announces = progress and transport.rank == 0
     threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
-    received = model.values.clone()
-    local_state = model.local_state()
-    with restored_generators():
-        choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks, announces)
-    model.load_local_state(local_state)
-    model.load(received)
+    with _copy_of(model) as (timed, received):
+        choice = _measure(timed, received, store, work, threads, cohort, rounds, other_masks, announces)
     cache.keep(asdict(choice))
     return choice
+
+
+@contextmanager
+def _copy_of(model: FlatModel) -> Iterator[tuple[FlatModel, Tensor]]:
+    """Yield a copy of the model to train in, and the values to start from.
+
+    The copy shares a large frozen base. A model that cannot be copied is yielded itself, and then restored.
+    """
+    shared = [] if has_small_frozen_part(model.module) else list(model.frozen().values())
+    twin = None
+    if model.share.ranks == 1 and len(model.devices) == 1:
+        with suppress(Exception):
+            twin = model.twin(shared)
+    received = model.values.clone() if twin is None else model.values
+    with trial(model.module, weights=twin is None):  # A copy's hooks and closures may reach the model.
+        yield twin or model, received
+    model.load(received)
 
 
 def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
     """Return whether vmap still works on all ranks, since the user's model or loss may have changed."""
     refused = False
     try:
-        _promising_vmap(model, store, work)
+        with trial(model.module):
+            _promising_vmap(model, store, work)
     except (ModelError, RuntimeError):
         refused = True
     return max_over_ranks(transport, float(refused)) == 0
@@ -153,7 +167,7 @@ def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hoo
         require_supported(model, work)
     except ModelError:
         return False
-    with suppress(Exception):
+    with suppress(Exception), trial(model.module):
         return draws_random_numbers(model, first_rows(_largest_party(store).x, size))
     return True  # The trial pass has failed, so the model may draw.
 
@@ -183,16 +197,16 @@ class _ThreadTrial:
     most: int
     sparing: bool
 
-    def fewest(self, trial: Callable[[], float]) -> tuple[float, int | None]:
-        """Return the slowest rank's seconds for ``trial``, and 1 if one thread is enough or else None.
+    def fewest(self, timed: Callable[[], float]) -> tuple[float, int | None]:
+        """Return the slowest rank's seconds for ``timed``, and 1 if one thread is enough or else None.
 
         Every rank must call this. It leaves torch with all threads.
         """
-        seconds = trial()
+        seconds = timed()
         one_thread = seconds if self.sparing else math.inf
         if self.sparing and self.most > 1:
             torch.set_num_threads(1)
-            one_thread = trial()
+            one_thread = timed()
             torch.set_num_threads(self.most)
         all_threads = max_over_ranks(self.transport, seconds)
         one_thread = max_over_ranks(self.transport, one_thread)
@@ -218,11 +232,11 @@ def _measure(
         print_and_log(__name__, logging.INFO, _ANNOUNCEMENT)
     parties = store.party_ids[: max(1, cohort)]
     steps_per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
-    trial = _with_steps(work, min(_TRIAL_STEPS, round(steps_per_party)))
+    short_work = _with_steps(work, min(_TRIAL_STEPS, round(steps_per_party)))
     steps = rounds * cohort * steps_per_party
 
     # Project the whole run's seconds from the time of one step, which is _time_executor's second result.
-    loop = LoopExecutor(model, store, trial, LocalBuffers(model))
+    loop = LoopExecutor(model, store, short_work, LocalBuffers(model))
     loop_seconds, loop_threads = threads.fewest(
         lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
     )
@@ -238,7 +252,7 @@ def _measure(
     preparation = math.inf
     problem = "the model cannot be batched on another rank"
     try:
-        vmap = _promising_vmap(model, store, trial)
+        vmap = _promising_vmap(model, store, short_work)
         parties = parties[: vmap.side_by_side]
         preparation = _time_executor(vmap, parties, received)[0]
     except ModelError as error:
@@ -264,13 +278,9 @@ def _with_steps(work: LocalWork, steps: int) -> LocalWork:
 
 def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
     """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
-    received = model.values.clone()
-    local_state = model.local_state()
-    executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))
-    with restored_generators():
+    with _copy_of(model) as (timed, received):
+        executor = LoopExecutor(timed, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(timed))
         seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
-    model.load_local_state(local_state)
-    model.load(received)
     return 1 / seconds if seconds else math.inf
 
 

@@ -13,6 +13,7 @@ from torch import Tensor
 from hpc_fl.core import activity
 from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Words, extend_keys, key
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
@@ -115,7 +116,10 @@ class VmapExecutor:
             for chosen in _groups(steps.of(counts, party_ids), counts.tobytes(), self.side_by_side):
                 ids = [party_ids[i] for i in chosen]
                 extents = starts.take(chosen), counts.take(chosen)
-                with activity.training(ids, round_):
+                # Only a hook can draw from NumPy here.
+                stream = key(self._work.seed, Stream.LOCAL, round_, ids[0])
+                numpy_seed = seeded_numpy(stream, enabled=hook is not None and self._work.seeds_numpy)
+                with numpy_seed, activity.training(ids, round_):
                     trained = self._train_group(
                         store, ids, extents, starting_rows(received, chosen), round_, hook
                     )

@@ -161,7 +161,9 @@ class FunctionExecutor(LoopExecutor):
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         # Recorded for each call, so that what a callback sets between rounds stays.
-        self._untouched = ObjectState(self._model.module.train())
+        self._model.module.train()
+        self._buffers.attributes.reset()
+        self._untouched = ObjectState(self._model.module)
         self._constants = self._digests()
         yield from super().train(party_ids, received, round_, hook)
 
@@ -196,7 +198,7 @@ class FunctionExecutor(LoopExecutor):
             # A loss of NaN marks a party whose local state has become non-finite.
             loss = metrics.pop("loss", 0.0) if is_valid else nan
         finally:
-            unrestored = self._untouched.restore()
+            unrestored = list(map(str, self._untouched.restore()))
         if unrestored:
             raise ModelError(
                 f"training.local: the function has changed the {few(unrestored)} object in the model, "
@@ -226,7 +228,7 @@ class FunctionExecutor(LoopExecutor):
             # Undo any freezing or unfreezing by the function, and drop its gradients.
             for name, parameter in model.module.named_parameters():
                 if parameter.requires_grad and name in self._frozen:
-                    self._buffers.function_unfrozen.add(name)
+                    self._buffers.unfrozen.add(name)
                 parameter.requires_grad_(requires_grad.get(name, parameter.requires_grad))
                 parameter.grad = None
 

@@ -30,6 +30,7 @@ from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
+from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
@@ -344,7 +345,7 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
     model.module.train()
     with preserved_generators():
         model(x.clone())  # lets modules create their lazy attributes first
-        attributes_before = [dict(vars(module)) for module in model.module.modules()]
+        attributes = ObjectState(model.module, light=True)
         rng_before = _rng_states(model.device)
         with _tracing(x.device), given_masks(masks) if masks else nullcontext():
             outputs = model(x.clone())
@@ -355,11 +356,8 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
             torch.default_generator.manual_seed(_MASK_SEED)
             mean_loss = batch_loss(loss, model(x), y)
 
-    for (name, module), before in zip(model.module.named_modules(), attributes_before, strict=True):
-        for attribute, after in vars(module).items():
-            if after is not before.get(attribute):
-                path = f"{name}.{attribute}".strip(".")
-                raise _refusal(f"the model changes its attribute {path} in each step")
+    if changed := attributes.changes():
+        raise _refusal(f"the model changes its attribute {next(iter(changed))} in each step")
     pairs = zip(gradients_of(mean_loss, model.parameters), model.parameters, strict=True)
     gradients = [torch.zeros_like(parameter) if grad is None else grad for grad, parameter in pairs]
     return torch.cat([mean_loss.detach().reshape(1), *(grad.flatten() for grad in gradients)])

@@ -40,8 +40,7 @@ class HogwildExecutor(LoopExecutor):
         round_ = feed.round_
         seed_generators(key(work.seed, Stream.LOCAL, round_, party_id), model.devices)
         plan = feed.plan(party_id)
-        model.load(received)
-        self._buffers.enter(party_id)
+        self._enter(party_id, received)
         self._addresses = [parameter.data_ptr() for parameter in model.parameters]
 
         steps = range(int(plan.steps[0]))
@@ -91,6 +90,7 @@ class HogwildExecutor(LoopExecutor):
         if hook is not None:
             hook.end(ids, params, start)
 
+        self._leave_attributes(party_id, round_)
         # leave() saves the party's local state, and tells whether that has stayed finite.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
@@ -100,7 +101,9 @@ class LoopExecutor:
             for place, party_id in enumerate(party_ids):
                 values = received if isinstance(received, Tensor) else received[place]
                 naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()
-                with naming, activity.training([party_id], round_):
+                stream = key(seed, Stream.LOCAL, round_, party_id, self.part.start or 0)
+                numpy_seed = seeded_numpy(stream, enabled=self._work.seeds_numpy)
+                with naming, numpy_seed, activity.training([party_id], round_):
                     trained = self._train_one(feed, party_id, values, hook)
                 yield trained
 
@@ -112,8 +115,7 @@ class LoopExecutor:
         part_key = [self.part.start] if self.part.start else []
         seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part_key), model.devices)
         plan = feed.plan(party_id)
-        model.load(received)
-        self._buffers.enter(party_id)
+        self._enter(party_id, received)
 
         take_step = self._steps_of(feed, party_id, plan)
         steps = range(int(plan.steps[0]))[self.part]
@@ -129,6 +131,7 @@ class LoopExecutor:
             activity.note_step(step, int(plan.steps[0]))
             loss_sum += take_step(stepper, step)
 
+        self._leave_attributes(party_id, round_)
         model.require_joined()  # The forward pass may have assigned to a parameter's .data.
         # leave() saves the party's local state, and tells whether that has stayed finite. A party without
         # samples has not trained, so it saves none and is not in the mean of those that have.
@@ -146,6 +149,16 @@ class LoopExecutor:
         loss = (loss_sum / max(1, len(steps))).reshape(1)
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
+
+    def _enter(self, party_id: int, received: Tensor) -> None:
+        """Give the model the received values, and the party's own attributes and buffers."""
+        self._buffers.attributes.enter(party_id)
+        self._model.load(received)
+        self._buffers.enter(party_id)
+
+    def _leave_attributes(self, party_id: int, round_: int) -> None:
+        if self._buffers.attributes.leave(party_id, round_):
+            self._buffers.unfrozen.update(self._model.unfrozen())
 
     def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
         """Return the local step of a party, whose values the model holds."""

@@ -121,8 +121,7 @@ def test_a_split_by_default_keeps_a_teacher_for_each_party(write, tmp_path):
 @pytest.mark.parametrize("changes", [{"parallel": {"stages": 2}}, {"exchange": {"secure": {}}}])
 def test_a_parameter_that_is_overwritten_before_each_use_cannot_leak(changes, tmp_path):
     expected = train(Overwritten, tmp_path / "own", parties=4)
-    with pytest.warns(UserWarning, match="Each rank has its own value"):
-        found = train(Overwritten, tmp_path / "shared", ranks=3, parties=4, **changes)
+    found = train(Overwritten, tmp_path / "shared", ranks=3, parties=4, **changes)
     del found["teacher"], expected["teacher"]
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-3)
 
@@ -147,15 +146,20 @@ def test_an_overwritten_parameter_may_be_on_either_rank_of_a_party(cut, tmp_path
         config = hpc_fl.make_config(SETTINGS | {"training": TRAINING} | changes)
         return hpc_fl.train(config, model=model, run_dir=tmp_path / name, transport=transport).loss
 
-    with pytest.warns(UserWarning, match="Each rank has its own value"):
-        found = run_ranks(2, partial(loss, name="split", parallel=TWO_RANKS | {"cuts": [cut]}))
+    found = run_ranks(2, partial(loss, name="split", parallel=TWO_RANKS | {"cuts": [cut]}))
     assert found == pytest.approx([loss(solo(), "whole")] * 2, rel=1e-5)
 
 
-@pytest.mark.parametrize("parties", [1, 2])
-def test_a_late_change_only_warns_if_each_party_has_a_rank(parties, tmp_path):
+@pytest.mark.parametrize("changes", [{"parties": 1}, {"ranks": 2, "accept": ["frozen_parameters_differ"]}])
+def test_a_late_change_only_warns_for_a_single_party_or_if_it_is_accepted(changes, tmp_path):
     with pytest.warns(UserWarning, match="Each rank has its own value"):
-        train(LATE, tmp_path, ranks=parties, parties=parties)
+        train(LATE, tmp_path, **changes)
+
+
+def test_a_late_change_is_an_error_even_if_each_party_has_a_rank(tmp_path, caplog):
+    with pytest.raises(SystemExit):
+        train(LATE, tmp_path, ranks=2)
+    assert "accept=[frozen_parameters_differ]" in caplog.text
 
 
 @pytest.mark.filterwarnings("error:model. an earlier run")
@@ -166,13 +170,13 @@ def test_the_teachers_survive_the_loss_of_a_rank(tmp_path):
 
 
 def test_a_write_that_no_trial_finds_stops_a_resumed_run_unless_that_began_before_the_refusal(tmp_path):
-    train(partial(Taught, delay=1000), tmp_path, rounds=1)
+    train(partial(Taught, delay=40), tmp_path, rounds=1)  # A party takes 30 steps a round.
     with pytest.raises(ModelError, match="would leak"):
-        train(partial(Taught, delay=20), tmp_path, rounds=5)
+        train(partial(Taught, delay=40), tmp_path, rounds=5)
     file = tmp_path / "versions.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 7}))
     with pytest.warns(UserWarning, match="Each rank has its own value"):
-        train(partial(Taught, delay=20), tmp_path, rounds=9)
+        train(partial(Taught, delay=40), tmp_path, rounds=9)
 
 
 def test_writes_that_do_not_depend_on_training_are_allowed(tmp_path):
@@ -195,11 +199,12 @@ def test_the_rounds_together_watch_every_element_of_a_large_tensor():
     assert reported == [["weight"]]
 
 
-def test_a_change_that_the_trial_cannot_judge_only_warns(tmp_path):
+def test_a_change_that_the_trial_cannot_judge_can_be_accepted(tmp_path):
     class Validating(Overwritten):
         def forward(self, x):
             assert self.teacher.isfinite().all()
             return super().forward(x)
 
+    changes = {"exchange": {"secure": {}}, "accept": ["frozen_parameters_differ"]}
     with pytest.warns(UserWarning, match="Each rank has its own value"):
-        train(Validating, tmp_path, ranks=3, parties=4, rounds=1, exchange={"secure": {}})
+        train(Validating, tmp_path, ranks=3, parties=4, rounds=1, **changes)

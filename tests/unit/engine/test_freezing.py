@@ -1,11 +1,13 @@
-"""A layer that a callback freezes stays, and one that cannot be unfrozen is named."""
+"""A layer that a callback freezes stays, and one that cannot be unfrozen is refused."""
 
 import json
+import threading
 from types import SimpleNamespace
 
 import pytest
 import torch
 from laws.training_laws import QUIET
+from support.dying_ranks import Death, train_with_deaths
 from torch import nn
 
 import hpc_fl
@@ -21,6 +23,7 @@ DATA = {"name": "synthetic", "samples": 60, "shape": [6], "classes": 3, "test_sa
 SETTINGS = {"rounds": 4, "parties": 3, "data": DATA, "partition": "shuffle", "telemetry": QUIET}
 TRAINING = {"executor": "loop", "batch_size": 8}
 DECAY = "training.optimizer={name: SGD, lr: 0.1, momentum: 0.9, weight_decay: 0.1}"
+ACCEPT = "accept=[unfrozen_layers_do_not_train]"
 DP = "training.dp={norm: 1.0, multiplier: 1.0}"
 
 
@@ -143,8 +146,11 @@ def test_a_frozen_layer_takes_nothing_of_a_samples_clipping_norm(method):
 @pytest.mark.parametrize(
     ("settings", "local"), [([], None), (["training.executor=vmap"], None), ([DP], None), ([], own_loop)]
 )
-def test_unfreezing_a_layer_that_was_built_frozen_warns_once(settings, local, tmp_path):
-    train(Freezer({0}, built_frozen=True), tmp_path, *settings, local=local)
+def test_unfreezing_a_layer_that_was_built_frozen_is_refused_or_warns_once(settings, local, tmp_path):
+    with pytest.raises(ModelError, match=r"0\.weight.*before_round"):
+        train(Freezer({0}, built_frozen=True), tmp_path / "refused", *settings, local=local)
+    tmp_path /= "accepted"
+    train(Freezer({0}, built_frozen=True), tmp_path, ACCEPT, *settings, local=local)
     (warning,) = warnings_of(tmp_path)
     assert "0.weight" in warning
     assert "before_round" in warning
@@ -158,7 +164,7 @@ def test_a_training_function_that_unfreezes_such_a_layer_is_told_how(tmp_path):
     def unfreeze_and_train(model, batches, context):
         own_loop(model.requires_grad_(), batches, context)
 
-    train(Freezer(range(4), built_frozen=True), tmp_path / "a", local=unfreeze)
+    train(Freezer(range(4), built_frozen=True), tmp_path / "a", ACCEPT, local=unfreeze)
     assert len(warnings_of(tmp_path / "a")) == 1
     with pytest.raises(ModelError, match="requires_grad=True"):
         train(Freezer(range(4), built_frozen=True), tmp_path / "b", local=unfreeze_and_train)
@@ -166,9 +172,9 @@ def test_a_training_function_that_unfreezes_such_a_layer_is_told_how(tmp_path):
 
 @pytest.mark.parametrize(("built_frozen", "frozen_in"), [(False, {0, 1, 2}), (False, {1}), (True, {0})])
 def test_a_run_that_freezes_and_unfreezes_resumes_exactly(built_frozen, frozen_in, tmp_path):
-    whole = train(Freezer(frozen_in, built_frozen), tmp_path / "whole", DECAY)
-    train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, "rounds=2")
-    resumed = train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, resume=True)
+    whole = train(Freezer(frozen_in, built_frozen), tmp_path / "whole", DECAY, ACCEPT)
+    train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, ACCEPT, "rounds=2")
+    resumed = train(Freezer(frozen_in, built_frozen), tmp_path / "parts", DECAY, ACCEPT, resume=True)
     torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
 
 
@@ -282,6 +288,28 @@ def test_an_elastic_run_continues_with_the_layers_that_were_built_trainable():
     built.module[2].requires_grad_(False)
     module = kept.get(0, lambda: built).module
     assert [parameter.requires_grad for parameter in module.parameters()] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("settings", [[], ["parallel={stages: 2, trace: false}"]], ids=["whole", "split"])
+def test_a_recovery_keeps_a_layer_frozen(settings, tmp_path):
+    local = threading.local()  # Each rank is a thread with a model of its own.
+
+    def build():
+        local.model = Freezer(()).build()
+        return local.model
+
+    class FreezeOnce(hpc_fl.Callback):
+        def before_round(self, round_):
+            if round_ == 0:
+                local.model[0].requires_grad_(False)
+                self.start = local.model[0].weight.detach().clone()
+
+    freeze = FreezeOnce()
+    config = hpc_fl.make_config(SETTINGS | {"training": TRAINING}, settings)
+    (survivor,) = train_with_deaths(
+        2, config, tmp_path, {1: Death(2)}, model=build, callbacks=[freeze]
+    ).survivors
+    assert torch.equal(survivor.model[0].weight, freeze.start)
 
 
 def test_a_trial_that_fails_leaves_frozen_layers_frozen():

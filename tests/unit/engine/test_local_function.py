@@ -239,7 +239,7 @@ def test_what_a_function_does_to_the_model_object_reaches_no_other_party(tmp_pat
 @pytest.mark.parametrize(
     ("local", "message"),
     [
-        (lambda model, *_: next(model.calls), "changed the range_iterator object.*cannot be undone"),
+        (lambda model, *_: next(model.calls), "changed the calls.range_iterator object.*cannot be undone"),
         (lambda model, *_: model.constant.data.add_(1).sum(), "changed constant.*training.buffers"),
     ],
 )

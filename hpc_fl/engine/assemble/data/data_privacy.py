@@ -33,6 +33,11 @@ def is_private(config: Config) -> bool:
     return config.training.dp is not None or config.exchange.noise is not None
 
 
+def is_protected(config: Config) -> bool:
+    """Return whether other ranks must not learn a party's samples."""
+    return config.data.local or config.exchange.secure is not None or is_private(config)
+
+
 def guards_model(config: Config) -> bool:
     """Return whether private rows must stay out of the model. A vertical run has no epsilon in any case."""
     return is_private(config) and config.mode is not Mode.VERTICAL

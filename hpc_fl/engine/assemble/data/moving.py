@@ -62,8 +62,11 @@ def place_training(
     work: LocalWork,
     callbacks: Sequence[Callback],
     transport: Transport,
+    kept_attributes: Sequence[str] = (),
 ) -> tuple[TrainingPlacement, PartyStore]:
     """Decide where the parties of a round train. Every rank must call this.
+
+    ``kept_attributes`` names the model's attributes that each party keeps, such as a step counter.
 
     Returns:
         The decision, and the samples of all parties that this rank may train.
@@ -73,7 +76,10 @@ def place_training(
     """
     obstacle = why_parties_stay(config)
     if obstacle is None:  # Often only rank 0 has a callback.
-        by_rank = allgather_json(transport, local_obstacle(config, parties, model, callbacks))
+        obstacle = local_obstacle(config, parties, model, callbacks)
+        if obstacle is None and kept_attributes:
+            obstacle = f"each party keeps its own {kept_attributes[0]}"
+        by_rank = allgather_json(transport, obstacle)
         obstacle = next(filter(None, by_rank), None)
     if obstacle is not None and config.comm.move_parties:
         raise ConfigError(f"comm.move_parties: got true, but {obstacle}. Set it to false.")

@@ -13,7 +13,15 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE, TWO_SITES, UNDECLARED_MESSAGES
+from hpc_fl.config.accept import (
+    FIRST_CALL,
+    NOISE_WITHOUT_GUARANTEE,
+    SHARED_ATTRIBUTES,
+    TWO_SITES,
+    UNDECLARED_MESSAGES,
+    UNSHARED_FROZEN,
+    UNTRAINED_LAYERS,
+)
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, ResumeInfo, flags_of_format
@@ -24,6 +32,10 @@ _REFUSED_SINCE: Final = {
     NOISE_WITHOUT_GUARANTEE: 15,
     TWO_SITES: 15,
     UNDECLARED_MESSAGES: 15,
+    SHARED_ATTRIBUTES: 15,
+    FIRST_CALL: 15,
+    UNSHARED_FROZEN: 15,
+    UNTRAINED_LAYERS: 15,
 }
 """The first run format in which each case was refused."""
 

@@ -50,6 +50,11 @@ class ResumeInfo:
     """Those releases held out random windows of text, and kept all the windows of a shuffled role."""
     other_arithmetic: Annotated[bool, _BeforeFormat(12)] = False
     """Those releases computed some runs differently. This only decides on a notice."""
+    earlier_model: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases built the model from the script's NumPy generator, and kept what its trial had written.
+
+    Both decide the frozen tensors, by which a resumed run recognises its model.
+    """
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()

@@ -1,13 +1,12 @@
 """Keeps a frozen parameter that ``forward`` changes from leaking between the parties of a rank.
 
 Where a trial finds such a parameter, each party keeps its own, like a ``local`` buffer. Any other change is
-detected in training, and is an error if parties share a module.
+detected in training, and is an error unless the run has a single party.
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -25,7 +24,7 @@ from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.slots import UnsplitShare
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ModelError, TraceError, few
@@ -50,9 +49,8 @@ def with_changing_frozen(
 ) -> BuiltModule:
     """Add the frozen parameters that each party keeps to the trial's findings. Every rank must call this."""
     # The mean of the parties' own state is sent for testing, which a protected run must ask for by a rule.
-    protected = config.data.local or config.exchange.secure is not None or is_private(config)
     own_steps = config.training.local is not None or config.mode is Mode.VERTICAL
-    if protected or own_steps or len(parties.sizes) == 1:
+    if is_protected(config) or own_steps or len(parties.sizes) == 1:
         return built
     if not frozen_parameters(built.module):
         return built
@@ -92,21 +90,26 @@ def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
 
 
 def make_frozen_watch(
-    model: FlatModel, store: PartyStore, *, refuses: bool, warns: bool, protected: bool = False
+    model: FlatModel,
+    store: PartyStore,
+    *,
+    refuses: bool,
+    protected: bool,
+    on_other_change: Callable[[str], None],
 ) -> FrozenWatch:
-    """Build an executor's watch, which ``refuses`` a change that can leak and ``warns`` of any other.
+    """Build an executor's watch, which ``refuses`` a change that can leak.
 
     A ``protected`` run also refuses a change that a trial cannot judge, as its privacy depends on that.
+    ``on_other_change`` gets the description of any other change that a later step may read.
     """
 
-    def can_leak(names: list[str]) -> bool:
+    def is_harmless(names: list[str]) -> bool | None:
+        """Return whether the parameters are overwritten before they are read, or None if unknown."""
         batch = store.example(_TRIAL_SAMPLES)
         if batch is None:
-            return protected
-        # A value that is overwritten before it is read cannot leak. None means that the trial cannot tell.
+            return None
         forward = partial(model.run, batch.inputs, batch.targets)
-        is_harmless = overwritten_before_use(model.module, model.share, names, forward)
-        return protected if is_harmless is None else not is_harmless
+        return overwritten_before_use(model.module, model.share, names, forward)
 
     def is_on_several_ranks(names: list[str]) -> bool:
         present = [int(not model.module.get_parameter(name).is_meta) for name in names]
@@ -114,17 +117,18 @@ def make_frozen_watch(
 
     def report(names: list[str]) -> None:
         change = f"training has changed the frozen parameter {few(names)}"
-        if refuses and can_leak(names):
+        harmless = is_harmless(names)
+        can_leak = protected if harmless is None else not harmless
+        if refuses and can_leak:
             raise ModelError(f"{change}, which would leak from each party of a rank into the next. {_ADVICE}")
         if refuses and is_on_several_ranks(names):
             raise ModelError(
                 f"{change}, but a write does not reach the party's other ranks that use it. Set "
                 "parallel.cuts so that one stage has all of its uses."
             )
-        if warns:
-            warnings.warn(
-                f"{change}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
-                stacklevel=2,
+        if not harmless:
+            on_other_change(
+                f"{change}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}"
             )
 
     return FrozenWatch(model, report)

@@ -1,27 +1,16 @@
-"""Warns of two habits of graph models that go wrong in a federation: node masks and cached edges."""
+"""Warns of node masks that a graph model's data have, and that the run does not apply."""
 
 from collections.abc import Iterator
-from functools import partial
 
-import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpc_fl.config import Config
-from hpc_fl.core.forward import ModelCall, Output
-from hpc_fl.core.generators import restored_generators
-from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.data.stores.parties import Request
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.errors import ModelError, few
-from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.trials.input_cache import Attributes, misleading_caches
-from hpc_fl.models.trials.preserve import preserved_buffers
-from hpc_fl.training.evaluation.measure import evaluation_mode
 from hpc_fl.training.objectives.losses import IGNORED
-from hpc_fl.training.objectives.probe import attempt
 
 
 def has_node_masks(batch: Batch) -> bool:
@@ -73,45 +62,3 @@ def _has_labels_in(batch: Batch, mask: Tensor | None) -> bool:
     # ``counted`` becomes (nodes,). The mask is (nodes,), or (nodes, splits) for several splits.
     counted = counted.reshape(batch.rows, -1).any(1)
     return bool(mask[counted].any(0).all())
-
-
-def _repeatable_pass(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
-    with restored_generators():
-        return attempt(module, call, batch)
-
-
-def cache_warnings(
-    module: nn.Module, call: ModelCall, emptied: Attributes, parties: Parties
-) -> Iterator[str]:
-    """Yield a warning if a cache that the trial pass has filled changes the outputs of a hosted party.
-
-    Raises:
-        ModelError: If that cache makes the model fail, or holds indices, such as another graph's edges.
-    """
-    store = parties.store
-    if not emptied or store.sequential:
-        return
-    device = next(module.parameters()).device
-    trial = partial(_repeatable_pass, module, call, example_of(parties.dataset.train, 2, device))
-    # One of two parties has other samples than the trial.
-    for party in [party for party in store.party_ids if store.samples(party)][:2]:
-        (batch,) = store.batches([Request(party, np.arange(min(2, store.samples(party))), 0)])
-        party_pass = partial(_repeatable_pass, module, call, batch.to(device))
-        with (
-            GLOBAL_GENERATORS,
-            torch.no_grad(),
-            eager_trial(),
-            evaluation_mode(module),
-            preserved_buffers(module),
-        ):
-            names, is_unusable = misleading_caches(module, emptied, trial, party_pass)
-        if not names:
-            continue
-        text = (
-            f"the model keeps {few(names)} from its first batch, and uses that for all parties of a rank. "
-            "Compute it in every call, as GCNConv(cached=False) does."
-        )
-        if is_unusable:
-            raise ModelError(text)
-        yield f"warning: {text}"
-        return

@@ -37,16 +37,17 @@ from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.flat.segments import real_shape
 from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.generators import seeded_numpy
+from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, input_dtype, named_tensors
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.precision import in_float64
-from hpc_fl.data.source import has_soft_labels
+from hpc_fl.data.source import Source, has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.models.first_call import first_call_warnings
 from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError, TransportError, few
@@ -64,10 +65,16 @@ from hpc_fl.models.deferred import (
 )
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels
-from hpc_fl.models.trials.first_call import InitialWeights
-from hpc_fl.models.trials.forward import TrialResult, trial_forward, without_trial
-from hpc_fl.models.trials.input_cache import Attributes, attributes_of, emptied_caches
+from hpc_fl.models.trials import undo
+from hpc_fl.models.trials.forward import (
+    TrialResult,
+    copies_inputs,
+    give_copies_of_inputs,
+    trial_forward,
+    without_trial,
+)
 from hpc_fl.models.trials.preserve import ModuleState
+from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up
 from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
@@ -104,12 +111,14 @@ class BuiltModule:
         shared_shapes: The shapes of the parameters that parties exchange.
         fallback: Why a module that was to be deferred was built in host memory instead, or None.
         findings: What the module wrote to itself in the trial of a run with noise.
-        emptied_caches: The values that the attributes which the trial has filled had before it.
+        initialised: The tensors that the module's first call initialises.
+        sets_attributes: Whether ``forward`` has changed Python attributes in the trial.
         has_node_masks: Whether the samples are graphs with a ``train_mask``.
         warnings: What the trial has shown to be wrong with the model or its data.
         changing_frozen: The frozen parameters that ``forward`` changes, in a model that is to be split.
         restore_kernels: Functions that turn on again what a model in stages is planned without: its
             compiled code, and its kernels from the Hugging Face Hub.
+        frozen_by_set_up: The parameters that a first call has frozen, which no party repeats.
         trainable: The parameters that were built trainable, which a trial pass must not leave frozen.
     """
 
@@ -119,11 +128,13 @@ class BuiltModule:
     shared_shapes: tuple[tuple[int, ...], ...]
     fallback: str | None
     findings: TrialFindings = field(default_factory=TrialFindings)
-    emptied_caches: Attributes = field(default_factory=dict)
+    initialised: tuple[str, ...] = ()
+    sets_attributes: bool = False
     has_node_masks: bool = False
     warnings: tuple[str, ...] = ()
     changing_frozen: frozenset[str] = frozenset()
     restore_kernels: tuple[Callable[[], None], ...] = ()
+    frozen_by_set_up: frozenset[str] = frozenset()
     trainable: frozenset[str] = frozenset()
 
     def undo_freezing(self) -> None:
@@ -139,8 +150,12 @@ class BuiltModule:
         cast = None if section.autocast is None else getattr(torch, section.autocast)
         changing = self.trial.changing
         call = self.trial.call
-        self.undo_freezing()
-        return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices, call)
+        # A trace does not repeat the freezing of the pass that it was made from, so those layers stay frozen.
+        with preserved_freezing(list(self.module.parameters())):
+            self.undo_freezing()
+            return FlatModel(
+                self.module, section.buffers, changing, share, personal, cast, self.matrices, call
+            )
 
 
 def make_model(
@@ -205,8 +220,9 @@ def make_module(
             f"model: got a {type(user).__name__} itself; expected a function that makes one, for "
             "every rank to call: model=lambda: MyModel(...)"
         )
-    with GLOBAL_GENERATORS:
-        torch.manual_seed(key(config.seed, Stream.MODEL))
+    seed = key(config.seed, Stream.MODEL)
+    with GLOBAL_GENERATORS, seeded_numpy(seed, enabled=not before.earlier_model):
+        torch.manual_seed(seed)
         # Build the module, and try it on a few samples.
         factory = _Factory(partial(_call_factory, config, dataset, user, device), config, deferred)
         dtype = config.training.dtype
@@ -222,6 +238,7 @@ def make_module(
         if before.tensors is not None:  # Any other parameter stays frozen if a trial freezes it.
             trainable = before.tensors.shared_among(trainable)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
+        _disable_repacking(module)
         if holds_norms:
             hold_frozen_norms(module, exempt=_without_constants(config, module, before.tensors))
         keep_resident(module, room or {})
@@ -233,6 +250,8 @@ def make_module(
         else:
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
+    if before.tensors is None:
+        trainable -= tried.frozen_by_set_up
     tried = _without_freezing_by_trial(tried, trainable)
 
     # Reject what the trial has shown not to work. ``training.rest`` is set only under Muon.
@@ -255,6 +274,16 @@ def make_module(
             "learn nothing from each other. Leave at least one parameter shared."
         )
     return replace(tried, shared_shapes=shapes, fallback=fallback, restore_kernels=factory.restore_kernels)
+
+
+def _disable_repacking(module: nn.Module) -> None:
+    """Keep the 4-bit layers of bitsandbytes from repacking their weights for a kernel without gradients.
+
+    They do so at their first call in evaluation mode, on a CPU with AVX512-BF16.
+    """
+    for layer in module.modules():
+        if vars(layer).get("support_avx512bf16_for_cpu"):
+            vars(layer)["support_avx512bf16_for_cpu"] = False
 
 
 def _without_constants(config: Config, module: nn.Module, stored: StoredTensors | None) -> list[nn.Module]:
@@ -354,27 +383,51 @@ def _try_module(
     source = in_float64(dataset.train) if takes_float64(module) else dataset.train
     batch = example_of(source, 2, device)
     single = example_of(source, 1, device)
-    # Under differential privacy, the trials run inside a guard that keeps the samples out of the module.
-    trials = unguarded_trials if before.unguarded else private_trials
-    is_guarded = guards_model(config)
-    attributes = attributes_of(module)
-    weights = None if is_guarded else InitialWeights(module)
-    with trials(module, batch) if is_guarded else nullcontext(TrialFindings()) as findings:
-        call = find_call(module, batch, config.training.loss)
-        trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
-        needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
-        if needs_logits or _may_be_binary(config, trial):
-            trial = with_probabilities(trial, module, batch)
-        matrices = frozenset[str]()
-        if config.training.rest is not None:
-            matrices = _muon_parameters(config, module, batch, call)
+    if guards_model(config):  # The trials run inside a guard that keeps the samples out of the module.
+        trials = unguarded_trials if before.unguarded else private_trials
+        with trials(module, batch) as findings:
+            built = _probe(config, module, source, batch, single)
+        return replace(built, findings=findings, frozen_by_set_up=frozenset(findings.frozen))
 
-    built = BuiltModule(module, trial, matrices, (), None, findings, has_node_masks=has_node_masks(single))
-    if weights is None:  # With noise, no further pass may see private rows.
+    if before.earlier_model:
+        return _probe(config, module, source, batch, single)
+
+    with undo.trial(module) as record:
+        built = _probe(config, module, source, batch, single)
+        overwrites_inputs = copies_inputs(module)
+        frozen_in_trial = _frozen_names(module)
+        sets_attributes = bool(record.objects.changes())
+        has_changed = sets_attributes or bool(record.tensors.changed().keys() - built.trial.changing)
+    if overwrites_inputs:
+        give_copies_of_inputs(module)
+    if not has_changed:
         return built
-    caches = emptied_caches(module, attributes)
-    warnings = tuple(first_call_warnings(module, weights, trial.call, batch))
-    return replace(built, emptied_caches=caches, warnings=warnings)
+
+    # The probes are undone. Some modules need a first call that lasts, such as one that creates a layer.
+    call, other_call = (
+        partial(call_in_both_modes, module, built.trial.call, samples.inputs, samples.targets)
+        for samples in (batch, example_of(source, 3, device))
+    )
+    initialised = tuple(make_set_up(module, call, other_call))
+    frozen_by_set_up = frozenset(_frozen_names(module))
+    for name, parameter in module.named_parameters():  # make_module decides which of these stay frozen.
+        parameter.requires_grad = name not in frozen_in_trial
+    return replace(
+        built, initialised=initialised, sets_attributes=sets_attributes, frozen_by_set_up=frozen_by_set_up
+    )
+
+
+def _probe(config: Config, module: nn.Module, source: Source, batch: Batch, single: Batch) -> BuiltModule:
+    """Find out how the module is called and what it returns. The caller undoes these passes."""
+    call = find_call(module, batch, config.training.loss)
+    trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+    needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
+    if needs_logits or _may_be_binary(config, trial):
+        trial = with_probabilities(trial, module, batch)
+    matrices = frozenset[str]()
+    if config.training.rest is not None:
+        matrices = _muon_parameters(config, module, batch, call)
+    return BuiltModule(module, trial, matrices, (), None, has_node_masks=has_node_masks(single))
 
 
 def _check_complex_parameters(config: Config, module: nn.Module) -> None:
@@ -415,12 +468,12 @@ def undone_before_placement(built: BuiltModule) -> Iterator[None]:
     :func:`flatten_whole` and :func:`initial_values` come between the two, and restore the values.
     """
 
-    def undo() -> None:
+    def restore() -> None:
         state.restore_values()
         built.findings.leaking |= state.changed().keys()
 
     state = ModuleState(built.module)
-    _BEFORE_PLACEMENT[built.module] = undo
+    _BEFORE_PLACEMENT[built.module] = restore
     try:
         yield
         assert built.module not in _BEFORE_PLACEMENT, "a split takes its values from one of those functions"
@@ -429,8 +482,8 @@ def undone_before_placement(built: BuiltModule) -> Iterator[None]:
 
 
 def _undo_trials(module: nn.Module) -> None:
-    if (undo := _BEFORE_PLACEMENT.pop(module, None)) is not None:
-        undo()
+    if (restore := _BEFORE_PLACEMENT.pop(module, None)) is not None:
+        restore()
 
 
 def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> FlatModel:

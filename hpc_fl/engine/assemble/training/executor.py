@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import warnings
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import torch
@@ -12,6 +14,7 @@ from hpc_fl import data
 from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import UNSHARED_FROZEN, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
@@ -19,11 +22,13 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES
+from hpc_fl.engine.assemble.models.attributes import attribute_rules, parties_share_module
 from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
 from hpc_fl.privacy.dp_sgd import PrivateExecutor
 from hpc_fl.privacy.model_guard import ModelGuard
@@ -58,7 +63,8 @@ class ExecutorContext:
         guard: Checks the main thread's model in a run with noise, and is None otherwise.
         function: The user's local training function, if any.
         party_names: The parties' names by id for that function, if they have any.
-        accepts_frozen_writes: Whether a leak through a frozen parameter gets a warning instead of an error.
+        accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
+        moves_parties: Whether a party may train on another rank in each round.
     """
 
     config: Config
@@ -71,7 +77,8 @@ class ExecutorContext:
     guard: ModelGuard | None = None
     function: LocalFunction | None = None
     party_names: tuple[str, ...] = ()
-    accepts_frozen_writes: bool = False
+    accepted: frozenset[str] = frozenset()
+    moves_parties: bool = False
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -199,15 +206,32 @@ def make_executor(
 
     executor = _gradient_executor(context, model, work, buffers)
 
-    # Watch for changes to frozen parameters, which would leak between parties that share the module.
-    parties_share_module = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
-    refuses = parties_share_module and not context.accepts_frozen_writes
-    # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
-    warns = not context.config.data.local
-    if refuses or warns:
-        protected = context.config.data.local or is_private(context.config)
-        executor.watch = make_frozen_watch(model, store, refuses=refuses, warns=warns, protected=protected)
+    # Parties that share the module must not see what another has left in its attributes or frozen parameters.
+    shares_module = parties_share_module(context.sizes, store, context.transport)
+    buffers.attributes.rules = attribute_rules(
+        context.config, store, context.accepted, shares_module=shares_module, moves=context.moves_parties
+    )
+    refuses = shares_module and FROZEN_WRITES not in context.accepted
+    if refuses or not context.config.data.local:
+        executor.watch = make_frozen_watch(
+            model,
+            store,
+            refuses=refuses,
+            protected=context.config.data.local or is_private(context.config),
+            on_other_change=partial(_report_unshared_frozen, context),
+        )
     return executor
+
+
+def _report_unshared_frozen(context: ExecutorContext, text: str) -> None:
+    # Whether a write happens may depend on the samples, so a site says nothing that others could read.
+    if context.config.data.local:
+        return
+    # Under differential privacy, the model's guard decides on such a write.
+    is_accepted = UNSHARED_FROZEN in context.accepted or is_private(context.config)
+    if len(context.sizes) > 1 and not is_accepted:
+        raise ModelError(f"{text} {how_to_accept(UNSHARED_FROZEN, context.config.accept)}")
+    warnings.warn(text, stacklevel=2)
 
 
 def _gradient_executor(

@@ -22,6 +22,7 @@ from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.source import has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.parts import make_strategy
@@ -104,6 +105,8 @@ def make_work(
         keep_optimizer,
         variance_reduced,
         section.accumulate,
+        # Other sites know the seed, and users draw their own noise with NumPy.
+        seeds_numpy=not is_protected(config),
     )
 
 

@@ -19,7 +19,7 @@ class Interrupted(BaseException):
 
 @dataclass(frozen=True)
 class BackgroundResult:
-    """A party's update, and the local buffers that the party keeps if the update counts.
+    """A party's update, and the buffers and attributes that the party keeps if the update counts.
 
     The ``function_`` fields hold the state and the metrics of the user's training function, if there is one.
     """
@@ -28,6 +28,7 @@ class BackgroundResult:
     buffers: State | None
     function_state: State | None = None
     function_metrics: dict[str, float] | None = None
+    attributes: State | None = None
 
 
 class BackgroundTrainer:
@@ -61,7 +62,7 @@ class BackgroundTrainer:
         self._requires_grad = [parameter.requires_grad for parameter, _ in copies]
         self._freezing: deque[tuple[int, Tensor, bool]] = deque()
         """The changes that the thread has yet to make: (first round, copy, its new ``requires_grad``)."""
-        thread_buffers.function_unfrozen = buffers.function_unfrozen
+        thread_buffers.unfrozen = buffers.unfrozen
         executor.before_step = self._check
 
     def follow_freezing(self, round_: int) -> None:
@@ -78,6 +79,7 @@ class BackgroundTrainer:
     def begin(self) -> None:
         """Give the thread the parties' current local buffers. Call this before the thread starts."""
         self._thread_buffers.restore(self._buffers.state())
+        self._thread_buffers.attributes.restore(self._buffers.attributes.states)
         self._thread_buffers.function_rounding = self._buffers.function_rounding
         states = self._buffers.function_state.items()
         self._thread_buffers.function_state = {party: dict(state) for party, state in states}
@@ -95,7 +97,10 @@ class BackgroundTrainer:
             (party,) = trained.party_ids
             function_state = buffers.function_state.get(party)
             function_metrics = buffers.function_metrics.pop(party, None)
-            yield BackgroundResult(trained, buffers.state().get(party), function_state, function_metrics)
+            attributes = buffers.attributes.states.get(party)
+            yield BackgroundResult(
+                trained, buffers.state().get(party), function_state, function_metrics, attributes
+            )
 
     def take(self, result: BackgroundResult) -> Trained:
         """Adopt a result's local buffers and return its update, in the main thread."""
@@ -106,4 +111,6 @@ class BackgroundTrainer:
             self._buffers.function_state[party] = dict(result.function_state)
         if result.function_metrics is not None:
             self._buffers.function_metrics[party] = result.function_metrics
+        if result.attributes is not None:
+            self._buffers.attributes.adopt(party, result.attributes)
         return result.trained

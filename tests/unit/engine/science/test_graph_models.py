@@ -68,13 +68,14 @@ def test_a_model_that_masks_its_own_loss_gets_no_warning(tmp_path):
 @pytest.mark.parametrize("sizes", [(11, 11), (11, 7)])
 def test_cached_edges_are_refused_by_name(sizes, tmp_path):
     layer = Nodes(lambda graph: (graph.edges.clone(), None), lambda graph, kept: graph.x[kept[0]])
-    with pytest.raises(ModelError, match=r"keeps 0\.kept from its first batch"):
+    with pytest.raises(ModelError, match=r"keeps .*0\.kept from one call"):
         run(nn.Sequential(layer), tmp_path, sizes=sizes)
 
 
-def test_a_statistic_of_the_first_batch_gets_a_warning(tmp_path):
+def test_a_statistic_of_the_first_batch_is_refused(tmp_path):
     model = Nodes(lambda graph: graph.x.mean(0), lambda graph, kept: graph.x - kept)
-    assert "keeps kept from its first batch" in run(model, tmp_path)
+    with pytest.raises(ModelError, match="kept from one call"):
+        run(model, tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -60,9 +60,7 @@ class ActNorm(nn.Linear):
 
 @pytest.mark.parametrize("flag", [torch.tensor(0), torch.tensor(0.0), 0])
 @pytest.mark.parametrize("assigns", [False, True])
-def test_an_initialisation_at_the_first_call_gets_one_warning_whose_advice_helps(
-    train, caplog, flag, assigns
-):
+def test_an_initialisation_at_the_first_call_is_refused_with_advice_that_helps(train, caplog, flag, assigns):
     def called_once():
         model = ActNorm(flag, assigns=assigns)
         model(X)
@@ -70,10 +68,9 @@ def test_an_initialisation_at_the_first_call_gets_one_warning_whose_advice_helps
 
     train(called_once)
     assert not warnings_in(caplog)
-    train(lambda: ActNorm(flag, assigns=assigns), ranks=2)
-    (warning,) = warnings_in(caplog)
-    assert "initialises bias at its first call" in warning
-    assert "Call the model once" in warning
+    with pytest.raises(ModelError, match=r"initialises bias at its first call.*Call the model once"):
+        train(lambda: ActNorm(flag, assigns=assigns))
+    train(lambda: ActNorm(flag, assigns=assigns), "accept=[initialisation_at_first_call]")
 
 
 class MaxNorm(nn.Linear):

@@ -11,7 +11,6 @@ import torch
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.generators import restored_generators
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
@@ -21,7 +20,7 @@ from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, init
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.errors import TraceError
 from hpc_fl.models.deferred import deferred_tensors
-from hpc_fl.models.trials.preserve import ModuleState
+from hpc_fl.models.trials.undo import trial
 from hpc_fl.parallel import display
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, room_of_stages
@@ -129,18 +128,14 @@ def untraced_plan(
     module = built.module
 
     def forward() -> object:
-        state = ModuleState(module)
         device = options.devices[0]
         dtype = config.training.autocast
         casting = nullcontext() if dtype is None else torch.autocast(device.type, getattr(torch, dtype))
         samples = max(task.largest_batch, built.trial.smallest_batch)
-        try:
-            with restored_generators(), casting:
-                batch = example_of(task.parties.dataset.train, samples, device)
-                batch = batch.map(torch.clone)
-                return built.trial.call(module.train(), batch.inputs, batch.targets)
-        finally:
-            state.restore()
+        with trial(module), casting:
+            batch = example_of(task.parties.dataset.train, samples, device)
+            batch = batch.map(torch.clone)
+            return built.trial.call(module.train(), batch.inputs, batch.targets)
 
     # Only the user's functions know the activations of a model that the run never calls.
     is_measured = config.calls_model and bool(deferred_tensors(module))
