@@ -17,6 +17,10 @@ ROUNDED_DATA: Final = "rounded_data"
 SCALED_GROUP_RATES: Final = "scaled_group_rates"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
+SHARED_ATTRIBUTES: Final = "shared_attributes"
+FIRST_CALL: Final = "initialisation_at_first_call"
+UNSHARED_FROZEN: Final = "frozen_parameters_differ"
+UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
@@ -24,6 +28,10 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
     ROUNDED_DATA: "Rounding to float32 erases differences within a column of float64 inputs or targets.",
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",
+    SHARED_ATTRIBUTES: "The parties of a rank share the tensors that `forward` keeps in plain attributes.",
+    FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
+    UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
+    UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
 }
 """The meaning of each entry."""
 

@@ -22,12 +22,13 @@ from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.source import has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.assemble.training.loss import balanced, check_shift, check_targets, make_loss
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
-from hpc_fl.models.checks import TrialResult
+from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.executor import LocalWork
@@ -104,6 +105,8 @@ def make_work(
         keep_optimizer,
         variance_reduced,
         section.accumulate,
+        # Other sites know the seed, and users draw their own noise with NumPy.
+        seeds_numpy=not is_protected(config),
     )
 
 

@@ -19,12 +19,11 @@ from hpc_fl.engine.assemble.models.fit import materialized
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.models.deferred import deferred_tensors
-from hpc_fl.models.preserve import ModuleState
+from hpc_fl.models.trials.undo import trial
 from hpc_fl.parallel import display
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, room_of_stages
 from hpc_fl.parallel.untraced import UntracedPlan, UntracedSplit, make_untraced_plan
-from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward, default_backward
 
@@ -118,18 +117,14 @@ def untraced_plan(
     module = built.module
 
     def forward() -> object:
-        state = ModuleState(module)
         device = options.devices[0]
         dtype = config.training.autocast
         casting = nullcontext() if dtype is None else torch.autocast(device.type, getattr(torch, dtype))
         samples = max(task.largest_batch, built.trial.smallest_batch)
-        try:
-            with restored_generators(), casting:
-                batch = example_of(task.parties.dataset.train, samples, device)
-                batch = batch.map(torch.clone)
-                return built.trial.call(module.train(), batch.inputs, batch.targets)
-        finally:
-            state.restore()
+        with trial(module), casting:
+            batch = example_of(task.parties.dataset.train, samples, device)
+            batch = batch.map(torch.clone)
+            return built.trial.call(module.train(), batch.inputs, batch.targets)
 
     # Only the user's functions know the activations of a model that the run never calls.
     is_measured = config.calls_model and bool(deferred_tensors(module))
