@@ -341,6 +341,11 @@ class From14(Migration):
         _cap_integers(tree)
         if isinstance(data := tree.get("data"), dict) and data.get("name") in ("files", "text"):
             _add_missing(data, encoding=None)
+        # The user's functions got converted batches unless the key was set.
+        training = tree.get("training") or {}
+        has_function = training.get("local") or (tree.get("evaluate") or {}).get("function")
+        if has_function and training.get("batches") is None:
+            tree["training"] = training | {"batches": "converted"}
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (

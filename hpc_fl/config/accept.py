@@ -14,11 +14,13 @@ from hpc_fl.config.torch_names import did_you_mean
 
 NOISE_WITHOUT_GUARANTEE: Final = "noise_without_guarantee"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
+UNAPPLIED_MASKS: Final = "unapplied_node_masks"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
     TWO_SITES: "Secure aggregation runs with fewer than three sites, so each can compute the other's update.",
+    UNAPPLIED_MASKS: "The run trains on all labelled nodes and scores them, whatever a graph's masks say.",
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
 }
 """The meaning of each entry."""

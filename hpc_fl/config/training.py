@@ -225,8 +225,8 @@ class Training(Section):
         dp: DP-SGD.
         balance_classes: Weight the loss by inverse class frequency.
         local: The user's function that trains a party in place of the built-in loop.
-        batches: The form in which the user's functions get batches. None is ``converted``, with a notice if
-            a DataLoader's would differ.
+        batches: The form in which the user's functions get batches. None is ``converted`` with floats in
+            the model's dtype, and an error if a DataLoader's targets would have another shape.
     """
 
     epochs: Steps = 5

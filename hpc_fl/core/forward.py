@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass
 from functools import partial
@@ -166,9 +166,10 @@ class ModelCall:
             the samples.
         additive: Whether the module's loss is such a mean at all, so that batches can be combined exactly.
         unused_loss: Whether the module returns a loss that ignores the targets, and so is not the task's.
-        unused_labels: Why the module does not get the targets, although ``forward`` names them.
-        may_return_losses: Whether the tensor that is read as the logits has one value for each sample, and
-            changes with the targets, as the samples' losses do.
+        unused_labels: What the module does with the targets, if it does not get them although they matter.
+        may_return_losses: Whether the tensor that is read as the logits has one value for each sample or
+            target, and changes with that target, as a loss does.
+        logits_apart: Whether the logits need a call of their own, without the targets.
         preshifted: Whether a causal language model gets no targets because they already are the next tokens.
         task: The name of the built-in loss that the module's own one corresponds to, if any.
         classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
@@ -187,6 +188,7 @@ class ModelCall:
     unused_loss: bool = False
     unused_labels: str | None = None
     may_return_losses: bool = False
+    logits_apart: bool = False
     preshifted: bool = False
     task: str | None = None
     classes_first: bool = False
@@ -270,6 +272,17 @@ class ModelCall:
 
 PLAIN_CALL: Final = ModelCall()
 """The convention of a module that takes a batch's inputs as they are, and returns logits."""
+
+
+def in_dtype_of(module: torch.nn.Module, batches: Iterable[Any]) -> Iterator[Any]:
+    """Yield the batches with their floats in the module's dtype, or as they are if it has several dtypes."""
+    dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()}
+    if len(dtypes) != 1:
+        yield from batches
+        return
+    cast = partial(_cast, dtype=dtypes.pop())
+    for batch in batches:
+        yield pytree.tree_map_only(Tensor, cast, batch)
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:

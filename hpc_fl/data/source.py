@@ -106,7 +106,8 @@ class BatchSource(ABC):
         labels: See :class:`Source`.
         groups: See :class:`Source`.
         labels_are_targets: Whether ``labels`` are what the model learns, rather than only a partition's key.
-        soft_labels: Whether the samples have class labels, which batches hold as probabilities (n, classes).
+        coded_labels: Whether the samples have class labels, which batches hold as floats (n, k), for k > 1.
+        soft_labels: Whether those floats are the probabilities of the classes.
         collated_apart: Whether these are test samples whose batches may differ in form from training's.
         sequential: Whether the samples are a stream, which has no random access through :meth:`batch`.
         class_names: The names of the classes in the order of their numbers, if the data set declares them.
@@ -122,6 +123,7 @@ class BatchSource(ABC):
     one_class_per_sample = False
     flat_targets = False
     labels_are_targets = False
+    coded_labels = False
     soft_labels = False
     collated_apart = False
     sequential = False
@@ -206,6 +208,8 @@ class ArraySource:
 
     label_refusal: str | None = None
     """Why the integer targets are no classes. ``labels`` then only numbers them for a partition."""
+    coded_labels = False
+    """See :class:`BatchSource`."""
     soft_labels = False
     """See :class:`BatchSource`."""
 
@@ -417,6 +421,13 @@ def has_flat_targets(source: Source) -> bool:
     if isinstance(source, ConcatSource):
         return all(map(has_flat_targets, source.parts))
     return isinstance(source, ArraySource | BatchSource) and source.flat_targets
+
+
+def has_coded_labels(source: Source) -> bool:
+    """Return whether the source's targets are rows of floats that stand for its samples' class labels."""
+    if isinstance(source, ConcatSource):
+        return all(map(has_coded_labels, source.parts))
+    return isinstance(source, ArraySource | BatchSource) and source.coded_labels
 
 
 def has_soft_labels(source: Source) -> bool:

@@ -18,7 +18,7 @@ from hpc_fl.core.forward import (
     Output,
     describe_inputs,
     invoke,
-    read_by_convention,
+    names_logits,
     read_output,
 )
 from hpc_fl.core.input_gradients import lacks_gradients
@@ -84,8 +84,8 @@ class TrialResult:
         other_outputs: The tensors with dimensions that follow the logits in a tuple, without their values.
         probabilities: The modes, of "eval" and "train", in which the outputs are known to be probabilities.
         calls_bce: Whether such a module computes torch's ``binary_cross_entropy`` itself.
-        is_only_tensor: Whether the outputs count as logits only because a mapping or dataclass has no other
-            tensor.
+        may_be_hidden_states: Whether the outputs have no name, and the width of the module's embeddings.
+        head_outputs: Those of the ``other_outputs`` that further parameters compute from the outputs.
     """
 
     outputs: Tensor
@@ -96,7 +96,8 @@ class TrialResult:
     other_outputs: tuple[Tensor, ...] = ()
     probabilities: tuple[str, ...] = ()
     calls_bce: bool = False
-    is_only_tensor: bool = False
+    may_be_hidden_states: bool = False
+    head_outputs: tuple[Tensor, ...] = ()
 
 
 @torch.no_grad()
@@ -136,12 +137,14 @@ def trial_forward(
                 call(module, *(single or (x[:1], None)))
             except Exception:  # the full batch worked, so the cause is the batch size
                 smallest_batch = 2
+            if call.logits_apart:
+                returned, (logits, _), _ = _forward(module.eval(), call, x, None)
     module.train(was_training)
 
     if loss is not None and not call.own_loss:  # The module has computed it without the targets.
         call = replace(call, own_loss=logits is None, unused_loss=logits is not None)
     outputs = torch.zeros(0, dtype=torch.float32) if logits is None else logits
-    is_only_tensor = logits is not None and read_by_convention(returned).logits is None
+    is_unnamed = not isinstance(returned, Tensor) and not names_logits(returned)
     return TrialResult(
         outputs,
         frozenset(changed),
@@ -149,7 +152,7 @@ def trial_forward(
         call,
         targets,
         _other_outputs(returned),
-        is_only_tensor=is_only_tensor,
+        may_be_hidden_states=is_unnamed and _has_embedding_width(module, outputs),
     )
 
 
@@ -226,6 +229,13 @@ def _other_outputs(returned: object) -> tuple[Tensor, ...]:
         item.shape for item in unnamed if isinstance(item, Tensor) and item.dim() and not item.is_nested
     ]
     return tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
+
+
+def _has_embedding_width(module: nn.Module, outputs: Tensor) -> bool:
+    """Return whether outputs (b, positions, width) are as wide as an embedding, and not as a vocabulary."""
+    tables = [layer for layer in module.modules() if isinstance(layer, nn.Embedding)]
+    widths = {table.embedding_dim for table in tables} - {table.num_embeddings for table in tables}
+    return outputs.dim() == 3 and outputs.size(-1) in widths
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

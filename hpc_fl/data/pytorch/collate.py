@@ -12,6 +12,7 @@ from hpc_fl.data.batch import Batch, as_batch
 from hpc_fl.data.loader_form import LoaderBatch, form_of
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.data.masked import require_unmasked
+from hpc_fl.data.pytorch.soft_labels import are_codes, have_class_labels
 from hpc_fl.data.source import Forms, GivenPair
 from hpc_fl.errors import DataError, few
 
@@ -30,6 +31,7 @@ class Examined(NamedTuple):
         pair: How a DataLoader yields the batch, if that is a pair of tensors.
         refusal: Why the batch cannot be converted, or None.
         hides_groups: Whether ``collate_fn`` took the samples only without the column of their groups.
+        coded_labels: Whether the samples have class labels, of which the batch holds several floats each.
         soft_labels: Whether the batch holds the samples' class labels as probabilities.
     """
 
@@ -38,6 +40,7 @@ class Examined(NamedTuple):
     pair: GivenPair | None = None
     refusal: str | None = None
     hides_groups: bool = False
+    coded_labels: bool = False
     soft_labels: bool = False
 
 
@@ -112,18 +115,21 @@ class Collator:
 
     def _examine(self, samples: Any, size: int, description: str) -> Examined:
         """Collate samples in both forms, with only one call of ``collate_fn``, which may keep state."""
+        has_labels = have_class_labels(samples, self.target_key)  # collate_fn may take them out.
         collated = self._collated(samples, description, _with_tensors)
         try:
             batch = self._converted(collated, size)
         except DataError as error:
             return Examined(LoaderBatch.of(collated, size), refusal=str(error))
+        examined = Examined(batch, coded_labels=has_labels and are_codes(batch.targets))
 
         # The forms only serve a notice, which is not worth ending a run.
         with suppress(Exception):
             if self.collate_fn is None:
                 collated = self.as_loader(samples, description)
-            return Examined(batch, Forms(form_of(batch.as_collated()), form_of(collated)), _pair(collated))
-        return Examined(batch)
+            forms = Forms(form_of(batch.as_collated()), form_of(collated))
+            return examined._replace(forms=forms, pair=_pair(collated))
+        return examined
 
     def _converted(self, collated: Any, size: int) -> Batch:
         return as_batch(

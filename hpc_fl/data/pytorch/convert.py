@@ -378,6 +378,7 @@ def _in_memory(source: MapSource, *, collated: bool) -> ArraySource:
     source_type = _ReadTogether if together else ArraySource
     arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups, given=source.pair)
     arrays.soft_labels = source.soft_labels
+    arrays.coded_labels = source.coded_labels
     if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
         raise DataError(
             "on_demand=False partitions by the targets, but labels differs from them. Use groups."

@@ -16,6 +16,11 @@ def have_class_labels(samples: Any, target_key: str | None) -> bool:
     return isinstance(samples, list) and all(_is_integer(_target(sample, target_key)) for sample in samples)
 
 
+def are_codes(targets: Tensor | None) -> bool:
+    """Return whether a batch's targets are several floats for each row, such as an ordinal code."""
+    return targets is not None and targets.is_floating_point() and targets.dim() == 2 and targets.shape[1] > 1
+
+
 def are_soft_labels(targets: Tensor | None) -> bool:
     """Return whether a batch's targets are probabilities (rows, classes)."""
     return targets is not None and targets.dim() == 2 and are_probabilities(targets, -1)

@@ -67,6 +67,7 @@ class _Probed(BatchSource):
         self.forms = examined.forms
         self.refusal = examined.refusal
         self.soft_labels = examined.soft_labels
+        self.coded_labels = examined.coded_labels or examined.soft_labels
         self.collated_apart = self._collate.for_tests and self._collate.test_collate_fn is not None
         self._collate = self._collate.adapted_to(examined)
 

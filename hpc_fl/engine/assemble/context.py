@@ -50,6 +50,7 @@ from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedu
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
 from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
+from hpc_fl.engine.assemble.training.ambiguity import require_one_reading
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
@@ -307,6 +308,7 @@ def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionS
         device=context.model.input_device,
         batch_size=config.evaluate.batch_size or config.training.batch_size,
         as_loader=config.training.batches == "loader",
+        cast_for=context.model.module if config.training.batches is None else None,
         scores_parties=config.evaluate.parties,
         has_made_no_call=not config.calls_model,
         transport=context.transport,
@@ -437,7 +439,7 @@ def _with_training(
             *placed.built.warnings,
             *first_call_notices(placed.built),
             *changing_frozen_notices(flat.changing_frozen),
-            *output_notices(config, placed.built.trial, work.loss, parties),
+            *output_notices(config, placed.built.trial, work.loss),
         ),
     )
 
@@ -457,6 +459,7 @@ def _plan_training(
     stages = placed.stages
 
     work = make_work(config, built.trial, parties, transport, given.schedule)
+    require_one_reading(config, built, work.loss, parties, transport, placed.before)
     work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:

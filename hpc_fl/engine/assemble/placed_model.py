@@ -30,7 +30,7 @@ from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
-from hpc_fl.engine.assemble.models.graphs import cache_warnings, mask_warnings
+from hpc_fl.engine.assemble.models.graphs import cache_warnings
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
@@ -98,8 +98,6 @@ def module_for_parties(
         *built.warnings,
         *cache_warnings(built.module, built.trial.call, built.emptied_caches, parties),
     ]
-    if built.has_node_masks:
-        warnings += mask_warnings(asked, built.trial.call, parties)
     built = replace(built, warnings=tuple(warnings))
 
     built = with_changing_frozen(asked, built, parties, world)

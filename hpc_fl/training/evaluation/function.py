@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from hpc_fl.core.activity import evaluating
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import in_dtype_of
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import named_tensors
@@ -56,8 +57,14 @@ class EvaluationBatches:
     """
 
     def __init__(
-        self, store: PartyStore, owner: int, batch_size: int | None, device: torch.device | None = None
+        self,
+        store: PartyStore,
+        owner: int,
+        batch_size: int | None,
+        device: torch.device | None = None,
+        cast_for: nn.Module | None = None,
     ) -> None:
+        self._cast_for = cast_for
         self._device = None if device == store.device else device
         self._store = store
         self._owner = owner
@@ -68,6 +75,9 @@ class EvaluationBatches:
         return ceil(len(self.dataset) / self.batch_size)
 
     def __iter__(self) -> Iterator[Any]:
+        return self._one_pass() if self._cast_for is None else in_dtype_of(self._cast_for, self._one_pass())
+
+    def _one_pass(self) -> Iterator[Any]:
         for _, batch in self._store.scan([self._owner], self.batch_size):
             yield (batch if self._device is None else batch.to(self._device)).as_collated()
 

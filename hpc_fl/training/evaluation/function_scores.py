@@ -59,6 +59,7 @@ class FunctionScorer:
         device: The device of the batches.
         batch_size: The size of the batches. None gives a test set in one batch.
         as_loader: Whether the batches stay as a DataLoader yields them.
+        cast_for: The module in whose dtype the batches hold their floats, if any.
         scores_parties: Whether single parties are scored too.
         has_made_no_call: Whether the run has never called the model, which may then not be initialised.
         transport: The ranks that evaluate together.
@@ -74,6 +75,7 @@ class FunctionScorer:
     device: torch.device
     batch_size: int | None
     as_loader: bool = False
+    cast_for: torch.nn.Module | None = None
     scores_parties: bool
     has_made_no_call: bool
     transport: Transport
@@ -157,7 +159,7 @@ class FunctionScorer:
             return
         if self.as_loader:
             store = store.as_loader()
-        batches = EvaluationBatches(store, owner, self.batch_size, self.device)
+        batches = EvaluationBatches(store, owner, self.batch_size, self.device, self.cast_for)
         name = None if party is None else self.store.name_of(party)
         try:
             scores = self.function(batches, party, name, is_first_call=self.has_made_no_call)

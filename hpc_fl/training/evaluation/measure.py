@@ -159,6 +159,8 @@ class Measure:
             sums[0, 1] += weight
         if not loss.classifies and observe is None:
             return
+        if call.logits_apart:
+            returned = self._model.run(batch.inputs, None)
         if batch.targets is None or read_output(returned).logits is None:
             raise ModelError(
                 "metrics need logits and targets, but the model or its batches have none. Remove the "

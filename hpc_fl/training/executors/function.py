@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from math import isfinite, nan
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.flat.casts import UncastTensors
+from hpc_fl.core.forward import in_dtype_of
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
@@ -92,7 +93,9 @@ class Batches:
         before_step: Callable[[], object],
         opened: ExitStack,
         device: torch.device | None = None,
+        cast_for: nn.Module | None = None,
     ) -> None:
+        self._cast_for = cast_for
         self._device = None if device == feed.store.device else device
         self._feed = feed
         self._party = party
@@ -109,6 +112,9 @@ class Batches:
         return self._length
 
     def __iter__(self) -> Iterator[Any]:
+        return self._one_pass() if self._cast_for is None else in_dtype_of(self._cast_for, self._one_pass())
+
+    def _one_pass(self) -> Iterator[Any]:
         seed = key(self._feed.seed, Stream.LOCAL, self._passes) if self._passes else self._feed.seed
         self._passes += 1
         # The function may stop early, so nothing is read ahead for the next party.
@@ -135,7 +141,7 @@ class FunctionExecutor(LoopExecutor):
     """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop.
 
     The parties share one module, so whatever the function changes besides the weights is undone after it.
-    With ``as_loader``, the batches stay as a DataLoader yields them.
+    ``form`` is the value of ``training.batches``.
     """
 
     def __init__(
@@ -146,12 +152,12 @@ class FunctionExecutor(LoopExecutor):
         buffers: LocalBuffers,
         function: LocalFunction,
         *,
-        as_loader: bool = False,
+        form: Literal["loader", "converted"] | None = None,
         party_names: Sequence[str] = (),
     ) -> None:
         super().__init__(model, store, work, buffers)
         self._function = function
-        self._as_loader = as_loader
+        self._form = form
         self._party_names = party_names
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
@@ -171,7 +177,7 @@ class FunctionExecutor(LoopExecutor):
                 "training.local: the strategy or a callback changes each local step, which your function "
                 "takes itself. Make that change in the function, or remove training.local."
             )
-        if self._as_loader:
+        if self._form == "loader":
             feed = BatchFeed(feed.store.as_loader(), feed.work, [party_id], feed.seed, feed.round_, feed.part)
         model = self._model
         buffers = self._buffers
@@ -187,7 +193,8 @@ class FunctionExecutor(LoopExecutor):
 
         try:
             with ExitStack() as opened:
-                batches = Batches(feed, party_id, self.before_step, opened, model.input_device)
+                cast_for = model.module if self._form is None else None
+                batches = Batches(feed, party_id, self.before_step, opened, model.input_device, cast_for)
                 metrics = self._call(batches, context, received) if len(batches) else {}
             has_state = state or party_id in buffers.function_state
             # The state may hold views of the weights, which are about to be overwritten with the update.

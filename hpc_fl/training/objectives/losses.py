@@ -89,6 +89,8 @@ class Loss(ABC):
 
 _SMALLEST_SHARE: Final = 1e-12
 """A lower bound for denominators, so that a batch whose labels are all ignored has loss 0 and not 0/0."""
+_SMALLEST_PROBABILITY: Final = 1e-30
+"""Added to a probability, so that the gradient of its logarithm is finite."""
 
 
 def batch_loss(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -283,9 +285,24 @@ class ProbabilityCrossEntropy(Loss):
         return _mean_over_positions(-targets * _log(outputs) - (1 - targets) * _log(1 - outputs), 1)
 
 
+class NegativeLogLikelihood(CrossEntropy):
+    """The cross-entropy -log p(label) of a model that ends in a softmax, for integer targets."""
+
+    def __init__(self, of_logits: CrossEntropy) -> None:
+        self._of_logits = of_logits  # The logarithms of probabilities are logits of these probabilities.
+        self.classes_first = of_logits.classes_first
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return self._of_logits.per_sample(_log(outputs), targets)
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        log_p, at_logits = self._of_logits.gradient(_log(outputs), *prepared)
+        return log_p, torch.where(outputs == 0, 0.0, at_logits / (outputs + _SMALLEST_PROBABILITY))
+
+
 def _log(probabilities: Tensor) -> Tensor:
-    # As in torch, the logarithm of 0 is -100. The small addend keeps the gradient finite.
-    return torch.where(probabilities == 0, -100.0, (probabilities + 1e-30).log())
+    # As in torch, the logarithm of 0 is -100.
+    return torch.where(probabilities == 0, -100.0, (probabilities + _SMALLEST_PROBABILITY).log())
 
 
 def _sum_per_party(values: Tensor) -> Tensor:
@@ -318,6 +335,7 @@ class CustomLoss(Loss):
         flat_targets: Whether the function gets targets (b, 1) as (b,).
         notice: Why it gets that shape, if the user may expect the other one.
         takes_soft_labels: See :class:`Loss`.
+        depends_on_shape: Whether targets (b,) and (b, 1) both work, and give different losses.
     """
 
     function: Callable[[Tensor, Tensor], Tensor]
@@ -326,6 +344,7 @@ class CustomLoss(Loss):
     flat_targets: bool = False
     notice: str = ""
     takes_soft_labels: bool = False
+    depends_on_shape: bool = False
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         try:

@@ -11,8 +11,8 @@ equal one large batch. Otherwise the reported loss depends on the batches.
 If the model shifts its labels, as causal language models do, metrics get aligned logits and labels. Arrays
 whose y holds the next tokens are not shifted again, and ``data.local`` requires that form.
 
-If the loss ignores the targets, or is missing in evaluation mode, a built-in loss replaces it, except for
-detectors.
+A loss counts as the model's own if it depends on the targets, also if these are optional or if the model
+returns it only in training mode.
 """
 
 from __future__ import annotations
@@ -71,7 +71,9 @@ _NO_OUTPUT: Final = Output(None, None)
 
 
 @torch.no_grad()
-def find_call(module: nn.Module, batch: Batch, loss: str = "auto") -> ModelCall:
+def find_call(
+    module: nn.Module, batch: Batch, loss: str = "auto", *, as_format_14: bool = False
+) -> ModelCall:
     """Return the convention by which ``module`` takes batches like ``batch``. The module is unchanged.
 
     If no convention works, the most likely one is returned, and the trial forward pass reports its error.
@@ -81,6 +83,7 @@ def find_call(module: nn.Module, batch: Batch, loss: str = "auto") -> ModelCall:
         batch: Two or more samples on the module's device.
         loss: The value of ``training.loss``. Under ``cross_entropy``, a module gets soft labels only if it
             needs them, because it may take them for those of another task, and then refuse classes.
+        as_format_14: Whether to ignore the loss of a module that works without it, as stored runs have.
 
     Raises:
         ModelError: If the module's loss compares each sample's output with the targets of all samples, or if
@@ -95,20 +98,15 @@ def find_call(module: nn.Module, batch: Batch, loss: str = "auto") -> ModelCall:
     )
     if withholds_labels:
         candidates.sort(key=lambda candidate: candidate.label_key is not None)
+    takes_targets = batch.targets is not None and any(candidate.label_key for candidate in candidates)
+    seeks_loss = takes_targets and loss == "auto" and not as_format_14
 
     modes = {layer: layer.training for layer in module.modules()}
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
         module.eval()
         lazy = any(map(is_lazy, module.buffers()))  # Such buffers have no values to preserve yet.
         with nullcontext() if lazy else preserved_buffers(module):
-            call, output = _first_working(module, batch, candidates)
-            # A detector returns its loss only in training mode.
-            if isinstance(batch.inputs, Labelled) and not call.own_loss:
-                in_training = [replace(candidate, trains_for_loss=True) for candidate in candidates]
-                training_call, training_output = _first_working(module, batch, in_training)
-                if training_call.own_loss:
-                    call = training_call
-                    output = training_output
+            call, output = _chosen(module, batch, candidates, loss, seeks_loss=seeks_loss)
             if call.own_loss and call.label_key is not None and is_column(batch.targets):
                 call = _without_broadcast(module, call, batch)
                 output = attempt(module, call, batch)
@@ -117,10 +115,11 @@ def find_call(module: nn.Module, batch: Batch, loss: str = "auto") -> ModelCall:
             if call.own_loss:
                 call = _LossProbe(module, call, batch, output).described()
             elif call.label_key is not None:
-                with restored_attributes(module):  # Its training passes must not advance a step counter.
+                with restored_attributes(module):
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
-            elif not withholds_labels:
-                call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
+            elif seeks_loss:
+                with restored_attributes(module), preserved_buffers(module):
+                    call = replace(call, unused_labels=_effect_of_labels(module, batch, call, candidates))
     for layer, training in modes.items():
         layer.training = training
     return call
@@ -208,6 +207,51 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
     return known or (TARGET_KEYS[0] if _takes_any_keyword(parameters) else None)
 
 
+def _chosen(
+    module: nn.Module, batch: Batch, candidates: Sequence[ModelCall], loss: str, *, seeks_loss: bool
+) -> tuple[ModelCall, Output]:
+    """Like :func:`_first_working`. With ``seeks_loss``, a module's own loss counts even if it is optional."""
+    if not seeks_loss and _maps_to_tensor(module, batch):
+        return PLAIN_CALL, _NO_OUTPUT
+    call, output = _first_working(module, batch, candidates)
+    if loss != "auto" and call.own_loss and output.logits is None and _predicts(module, call, batch):
+        return _without_targets(call), _NO_OUTPUT
+
+    # Some models, such as detectors, return their loss only in training mode.
+    if (seeks_loss or isinstance(batch.inputs, Labelled)) and not call.own_loss:
+        in_training = [replace(candidate, trains_for_loss=True) for candidate in candidates]
+        with restored_attributes(module):  # Its training passes must not advance a step counter.
+            training_call, training_output = _first_working(module, batch, in_training)
+        if training_call.own_loss:
+            call = training_call
+            output = training_output
+
+    lacks_logits = call.trains_for_loss or (output.logits is None and isinstance(batch.inputs, Tensor))
+    if seeks_loss and call.own_loss and lacks_logits and _predicts(module, call, batch):
+        call = replace(call, logits_apart=True)
+        output = attempt(module, call, batch)
+    return call, output
+
+
+def _maps_to_tensor(module: nn.Module, batch: Batch) -> bool:
+    """Return whether the batch is a pair (x, y), and the module maps x to a tensor other than a scalar."""
+    if isinstance(batch.inputs, Tensor) and batch.targets is not None:
+        with suppress(Exception):
+            returned = PLAIN_CALL(module, batch.inputs.clone())
+            return isinstance(returned, Tensor) and returned.dim() > 0
+    return False
+
+
+def _without_targets(call: ModelCall) -> ModelCall:
+    return ModelCall(call.entries, call.dropped)
+
+
+def _predicts(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the module gives logits for a batch with targets if it does not get these."""
+    logits = None if batch.targets is None else attempt(module, _without_targets(call), batch).logits
+    return logits is not None and logits.is_floating_point()
+
+
 def _first_working(
     module: nn.Module, batch: Batch, candidates: Sequence[ModelCall]
 ) -> tuple[ModelCall, Output]:
@@ -215,12 +259,6 @@ def _first_working(
 
     The targets are passed only for a loss, or if they must be.
     """
-    # A module that maps x to a tensor other than a scalar needs no more trials.
-    if isinstance(batch.inputs, Tensor) and batch.targets is not None:
-        with suppress(Exception):
-            returned = PLAIN_CALL(module, batch.inputs.clone())
-            if isinstance(returned, Tensor) and returned.dim():
-                return PLAIN_CALL, _NO_OUTPUT
     for call in candidates:
         output = attempt(module, call, batch)
         if output.loss is not None and (
@@ -335,7 +373,7 @@ def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool
 
 
 def _may_return_losses(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
-    """Return whether the module's unnamed output is one value for each sample that depends on the targets."""
+    """Return whether the module's unnamed output has a value for each sample or target that depends on it."""
     if batch.targets is None:
         return False
     in_training = replace(call, trains_for_loss=True)
@@ -344,17 +382,25 @@ def _may_return_losses(module: nn.Module, call: ModelCall, batch: Batch) -> bool
         return _NO_OUTPUT if names_logits(returned) else read_output(returned)
 
     values = attempt(module, in_training, batch, read_unnamed).logits
-    if values is None or values.numel() != batch.rows:
+    if values is None or values.numel() not in (batch.rows, batch.targets.numel()):
         return False
     other_targets = (batch.targets == 0).to(batch.targets.dtype)
+    if values.numel() > batch.rows:
+        # Only each sample's last target changes, on which no teacher-forced prediction depends.
+        other_targets = torch.cat([batch.targets[:, :-1], other_targets[:, -1:]], 1)
     other_values = attempt(module, in_training, replace(batch, targets=other_targets)).logits
     if other_values is None or other_values.shape != values.shape:
         return False
     return not torch.allclose(values, other_values, rtol=_NOISE, atol=0, equal_nan=True)
 
 
-def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequence[ModelCall]) -> str | None:
-    """Return why ``call`` leaves out ``forward``'s argument for the targets, or None if it has none."""
+def _effect_of_labels(
+    module: nn.Module, batch: Batch, call: ModelCall, tried: Sequence[ModelCall]
+) -> str | None:
+    """Describe what ``forward`` does with the optional targets that ``call`` leaves out, if anything.
+
+    This leaves the module in training mode.
+    """
     names = {parameter.name for parameter in _parameters(module)}
     alike = (
         candidate
@@ -363,23 +409,34 @@ def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequenc
     )
     if (labelled := next((candidate for candidate in alike if candidate.label_key in names), None)) is None:
         return None
+    for layer in module.modules():
+        layer.training = True
     try:
-        loss = _output(module, labelled, batch).loss
+        with_labels = _output(module, labelled, batch).logits
     except Exception as error:
-        return f"the model fails with {labelled.label_key!r} ({describe(error)})"
-    if loss is None:
-        return f"the model returns no loss for {labelled.label_key!r} in evaluation mode"
-    if not _loss_uses_targets(module, labelled, batch):
-        return None  # The trial forward pass reports this loss as unused.
-    return f"the model returns a plain tensor without {labelled.label_key!r} (make that argument required)"
+        return f"fails with {labelled.label_key!r} ({describe(error)})"
+    without_labels = attempt(module, call, batch).logits
+    if with_labels is None or without_labels is None:
+        return None
+    if with_labels.shape == without_labels.shape and _are_close(with_labels, without_labels):
+        return None
+    return f"gives another output with {labelled.label_key!r}, but no loss"
+
+
+def _are_close(first: Tensor, second: Tensor) -> bool:
+    return torch.allclose(first, second.to(first), rtol=_TOLERANCE, atol=_NOISE, equal_nan=True)
 
 
 def _output(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = read_output) -> Output:
     """Return the module's output for a copy of the batch. Every such call draws the same random numbers."""
     copied = batch.map(torch.clone)
     try:
-        with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)), call.scoring(module):
-            return read(call(module, copied.inputs, copied.targets))
+        with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
+            with call.scoring(module):
+                output = read(call(module, copied.inputs, copied.targets))
+            if call.logits_apart:
+                return Output(read(call(module, batch.map(torch.clone).inputs)).logits, output.loss)
+            return output
     except RuntimeError as error:
         if call.differentiates or not lacks_gradients(error):
             raise

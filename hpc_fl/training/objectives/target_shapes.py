@@ -124,11 +124,7 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
         # Code for (b, 1), such as targets[..., 0], may run with (b,) too, and then means something else.
         if _same(*(_on_made_up(form, outputs) for form in forms.values())):
             return replace(loss, flat_targets=True)
-    return replace(
-        loss,
-        notice="warning: training.loss gives different values for targets (b,) and (b, 1), and gets (b, 1). "
-        "If it is written for (b,), let it begin with targets = targets.reshape(-1).",
-    )
+    return replace(loss, depends_on_shape=True)
 
 
 def metric_target_shape(name: str, metric: Compare, outputs: Tensor, targets: Tensor) -> TargetShape:

@@ -14,7 +14,7 @@ import hpc_fl
 from hpc_fl import from_torch
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.engine.assemble.description import describe_run
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, ModelError
 
 TEST = Points(7, 50)
 TEST_LABELS = torch.tensor(TEST.targets)
@@ -188,13 +188,36 @@ def test_a_sigmoid_with_its_own_loss_scores_one_hot_targets_element_by_element(t
 
 class NormalisingNet(Net):
     def forward(self, x):
-        return super().forward(x).log_softmax(1).exp()
+        weights = super().forward(x).exp()
+        return weights / weights.sum(1, keepdim=True)
 
 
-@pytest.mark.parametrize(("model", "warnings"), [(NormalisingNet, 1), (Net, 0)])
-def test_outputs_that_only_look_like_probabilities_get_a_warning(model, warnings, tmp_path, caplog):
-    fit(from_torch(Points(12), TEST, collate_fn=as_one_hot), tmp_path, model=model)
-    assert caplog.text.count("look like probabilities") == warnings
+def test_outputs_that_only_look_like_probabilities_are_refused(tmp_path):
+    with pytest.raises(ModelError, match="look like probabilities"):
+        fit(from_torch(Points(12), TEST, collate_fn=as_one_hot), tmp_path, model=NormalisingNet)
+
+
+def test_a_sigmoid_with_the_models_own_bce_gets_no_warning(tmp_path, caplog):
+    class OwnBce(Net):
+        def forward(self, x, labels):
+            outputs = super().forward(x).sigmoid()
+            return {"logits": outputs, "loss": nn.functional.binary_cross_entropy(outputs, labels)}
+
+    fit(from_torch(Points(12), TEST, collate_fn=as_one_hot), tmp_path, model=OwnBce)
+    assert "evaluation mode alone" not in caplog.text
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_site_whose_ordinal_codes_are_one_hot_does_not_decide_the_loss(ranks, tmp_path):
+    samples = [TEST[row] for row in range(len(TEST))]
+    sites = {"a": [(x, 0) for x, _ in samples], "b": samples}
+
+    def train(transport):
+        return fit(from_torch(sites, samples, collate_fn=ordinal), tmp_path, transport).result
+
+    result = run_ranks(ranks, train)[0]
+    x, codes = ordinal(samples)
+    assert result.loss == pytest.approx(mse_loss(result.model(x), codes).item(), rel=1e-5)
 
 
 @pytest.mark.parametrize("executor", ["loop", "vmap"])

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.data.loader_form import LoaderBatch
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, DataError
 
 SAMPLES = 12
@@ -23,6 +24,7 @@ LABELS = torch.arange(SAMPLES) % 2
 BASE = "rounds=1 parties=2 partition=shuffle training.epochs=1 training.batch_size=4 device=cpu"
 QUIET = "telemetry={progress: false, tensorboard: false, report: false}"
 LOADER = "training.batches=loader"
+CONVERTED = "training.batches=converted"
 Pair = namedtuple("Pair", "x y")
 
 
@@ -107,7 +109,7 @@ def batches_of(folder, dataset, *settings, functions=("local", "evaluate"), rank
         return {"loss": 1.0}
 
     config = hpc_fl.load_config(None, [*BASE.split(), QUIET, *settings])
-    more |= {"model": lambda: nn.Linear(3, 1), "dataset": dataset, "run_dir": folder}
+    more = {"model": lambda: nn.Linear(3, 1), "dataset": dataset, "run_dir": folder} | more
     more |= dict.fromkeys(functions, collect)
     run_ranks(ranks, lambda transport: hpc_fl.train(config, transport=transport, **more), 120)
     assert seen
@@ -154,7 +156,7 @@ def test_one_function_gets_the_same_samples_in_both_forms(tmp_path, function, on
     samples, _ = CASES["float64"]
     data = hpc_fl.from_torch(samples, samples, on_demand=on_demand)
     settings = ["training.optimizer.lr=0.001", "training.executor=loop"]
-    converted = batches_of(tmp_path / "converted", data, *settings, functions=[function])
+    converted = batches_of(tmp_path / "converted", data, CONVERTED, *settings, functions=[function])
     seen = batches_of(tmp_path / "loader", data, LOADER, *settings, functions=[function])
     assert_as_loader(seen, samples)
     assert list(map(rows_of, seen)) == list(map(rows_of, converted))
@@ -173,7 +175,6 @@ def notices(caplog):
 @pytest.mark.parametrize(
     ("case", "forms"),
     [
-        ("float labels", ["float32 (b, 1)", "float32 (b,)"]),
         ("mask", ["int64 (b,)", "bool (b,)"]),
         ("no labels", ["form float32 (b, *)", "[float64 (b, *)]"]),
         ("mapping", []),
@@ -193,7 +194,7 @@ def test_one_notice_gives_both_forms_if_they_differ(tmp_path, caplog, case, form
 def test_a_resume_may_choose_the_form_and_then_keeps_it(tmp_path):
     samples, _ = CASES["float labels"]
     data = hpc_fl.from_torch(samples, samples)
-    assert batches_of(tmp_path, data)[0][1].dim() == 2
+    assert batches_of(tmp_path, data, CONVERTED)[0][1].dim() == 2
     assert_as_loader(batches_of(tmp_path, data, LOADER, "rounds=2", resume=True), samples)
     assert_as_loader(batches_of(tmp_path, data, "rounds=3", resume=True), samples)
 
@@ -232,6 +233,27 @@ def test_only_both_functions_with_a_loaders_batches_take_negative_labels(tmp_pat
         batches_of(tmp_path / "converted", SIGNS[entry]())
 
 
+@pytest.mark.parametrize("function", ["local", "evaluate"])
+@pytest.mark.parametrize("entry", ["arrays", "tensors", "read once", "parties"])
+def test_all_ranks_refuse_to_guess_the_shape_of_a_functions_targets(tmp_path, entry, function):
+    data = every_entry(X.float(), X[:, 0].float())[entry]()
+    config = hpc_fl.load_config(None, [*BASE.split(), QUIET])
+
+    def refuses(transport):
+        with pytest.raises(ConfigError, match=r"batches=loader for targets \(b,\).*batches=converted"):
+            Session(config, transport, dataset=data, run_dir=tmp_path, **{function: lambda *_: 0})
+
+    run_ranks(3 if entry == "parties" else 2, refuses, 120)
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
+@pytest.mark.parametrize(("entry", "y"), [("arrays", X[:, :1].float()), ("rows", X[:, 0].float())])
+def test_targets_of_one_shape_need_no_setting_and_floats_get_the_models_dtype(tmp_path, entry, y, dtype):
+    data = every_entry(X.float(), y)[entry]()
+    seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=dtype))
+    assert {(x.dtype, targets.dtype, targets.dim()) for x, targets in seen} == {(dtype, dtype, y.dim())}
+
+
 def test_a_sites_negative_label_is_refused(tmp_path):
     with pytest.raises(DataError, match="label -1 is negative"):
         batches_of(tmp_path, SIGNS["arrays"](), "data.local=true", functions=["local"])
@@ -251,7 +273,7 @@ def test_a_rounding_is_reported_only_if_it_happens(tmp_path, entry, caplog):
     seen = batches_of(tmp_path / "exact", STAMPS[entry](), LOADER)
     assert all(y.dtype == torch.float64 and torch.equal(y, x[:, 0] + 2**30) for x, y in seen)
     assert "rounded" not in caplog.text
-    batches_of(tmp_path / "converted", STAMPS[entry]())
+    batches_of(tmp_path / "converted", STAMPS[entry](), CONVERTED)
     assert "inputs are rounded" in caplog.text
     assert "targets are rounded" in caplog.text
 

@@ -1,4 +1,4 @@
-"""A run warns if the tensor that it reads as the logits is probably the losses, or a hidden state."""
+"""A run refuses a model if the tensor that it would read as the logits may be losses or hidden states."""
 
 from functools import partial
 
@@ -16,8 +16,8 @@ from hpc_fl.training.objectives.probe import find_call
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(9, 4, generator=GENERATOR)
 TOKENS = torch.randint(11, (9, 5), generator=GENERATOR)
-LOSSES = "returns one value for each sample"
-COPIES = "learns to copy its input"
+LOSSES = "If these values are losses"
+HIDDEN = "load the model with its head"
 FORMS = {
     "dictionary": lambda tensor: {"anything": tensor},
     "tensor": lambda tensor: tensor,
@@ -63,10 +63,21 @@ def mean_of_outputs(outputs, _targets):
 LINE = list(zip(X, X[:, 0], strict=True))
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_errors_for_each_sample_get_a_warning_unless_they_are_named(said, form):
-    text = said(partial(TakesLabels, squared_errors, form), LINE)
-    assert text.count(LOSSES) == (form not in ("logits", "loss"))
+@pytest.mark.parametrize("form", ["dictionary", "tensor", "column"])
+def test_unnamed_errors_for_each_sample_are_refused(said, form):
+    with pytest.raises(ModelError, match=LOSSES):
+        said(partial(TakesLabels, squared_errors, form), LINE)
+
+
+@pytest.mark.parametrize("form", ["logits", "loss"])
+def test_named_errors_train(said, form):
+    assert "warning" not in said(partial(TakesLabels, squared_errors, form), LINE)
+
+
+def test_unnamed_errors_for_each_target_are_refused(said):
+    model = partial(TakesLabels, partial(nn.functional.mse_loss, reduction="none"), "tensor", outputs=3)
+    with pytest.raises(ModelError, match=LOSSES):
+        said(model, list(zip(X, X[:, :3], strict=True)))
 
 
 def test_a_classifiers_errors_are_refused_with_the_name_for_losses(said):
@@ -115,26 +126,15 @@ def texts(labels):
     return [{"input_ids": row, "labels": label} for row, label in zip(TOKENS, labels, strict=True)]
 
 
-@pytest.mark.parametrize(
-    "samples",
-    [texts(TOKENS), texts(TOKENS.where(torch.arange(5) > 1, -100)), list(zip(TOKENS, TOKENS, strict=True))],
-    ids=["all", "prompts ignored", "pairs"],
-)
-@pytest.mark.parametrize("width", [11, 16])
-def test_an_unnamed_tensor_that_is_fitted_to_the_inputs_gets_a_warning(said, samples, width):
-    assert said(partial(Tokens, width=width), samples).count(COPIES) == 1
+@pytest.mark.parametrize("labels", [TOKENS, TOKENS.roll(-1, 1)], ids=["unshifted", "next tokens"])
+def test_an_unnamed_tensor_with_the_width_of_the_embeddings_is_refused(said, labels):
+    with pytest.raises(ModelError, match=HIDDEN):
+        said(Tokens, texts(labels))
 
 
-@pytest.mark.parametrize(
-    ("form", "labels"), [("dictionary", TOKENS.roll(-1, 1)), ("logits", TOKENS), ("tensor", TOKENS)]
-)
-def test_other_targets_and_plain_logits_get_no_warning(said, form, labels):
-    assert "warning" not in said(partial(Tokens, form), texts(labels))
-
-
-def test_sequences_of_unequal_length_train_one_at_a_time(said):
-    samples = [(row[: 3 + number // 7], row.roll(1)[: 3 + number // 7]) for number, row in enumerate(TOKENS)]
-    assert COPIES not in said(Tokens, samples, batch_size=1)
+@pytest.mark.parametrize(("form", "width"), [("dictionary", 11), ("logits", 16), ("tensor", 16)])
+def test_scores_for_the_vocabulary_and_plain_logits_get_no_warning(said, form, width):
+    assert "warning" not in said(partial(Tokens, form, width), texts(TOKENS))
 
 
 def test_an_autoencoder_of_floats_gets_no_warning(said):
@@ -145,7 +145,11 @@ def test_an_autoencoder_of_floats_gets_no_warning(said):
     assert "warning" not in said(partial(Autoencoder, 4, 4), list(zip(X, X, strict=True)))
 
 
-def test_gpt2_without_its_head_gets_a_warning(said):
+@pytest.mark.parametrize("return_dict", [True, False])
+def test_gpt2_without_its_head_is_refused(said, return_dict):
     transformers = pytest.importorskip("transformers")
-    shape = transformers.GPT2Config(vocab_size=11, n_embd=16, n_layer=1, n_head=2, n_positions=8)
-    assert COPIES in said(partial(transformers.GPT2Model, shape), texts(TOKENS))
+    shape = transformers.GPT2Config(
+        vocab_size=11, n_embd=16, n_layer=1, n_head=2, n_positions=8, return_dict=return_dict
+    )
+    with pytest.raises(ModelError, match=HIDDEN):
+        said(partial(transformers.GPT2Model, shape), texts(TOKENS))

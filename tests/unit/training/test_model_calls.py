@@ -108,18 +108,9 @@ def test_a_model_without_targets_reports_its_loss_and_says_that_it_has_no_accura
     assert "no accuracy is measured" in notices(result)
 
 
-@pytest.mark.parametrize(
-    ("forward", "notice"),
-    [
-        (lambda self, x: {"logits": self.net(x), "loss": self.net(x).mean()}, "Training ignores that loss"),
-        (
-            lambda self, x, y: (F.cross_entropy(self.net(x), y, reduction="sum"), self.net(x)),
-            "not a plain mean",
-        ),
-    ],
-)
-def test_a_loss_that_is_unused_or_no_mean_gets_a_warning(tmp_path, forward, notice):
-    assert notice in notices(train(tmp_path, module(forward), data(pair), rounds=1))
+def test_a_loss_that_is_no_mean_gets_a_warning(tmp_path):
+    model = module(lambda self, x, y: (F.cross_entropy(self.net(x), y, reduction="sum"), self.net(x)))
+    assert "not a plain mean" in notices(train(tmp_path, model, data(pair), rounds=1))
 
 
 def penalised(self, x, **_unused):
@@ -130,22 +121,71 @@ def optional(self, x, labels=None):
     return self.net(x) if labels is None else doubled(self.net(x), labels).mean()
 
 
+def only_in_training(self, x, labels=None):
+    return optional(self, x, labels if self.training else None)
+
+
+def with_margin(self, x, labels=None):
+    return self.net(x) - F.one_hot(labels, 3) if self.training and labels is not None else self.net(x)
+
+
 @pytest.mark.parametrize(
-    ("forward", "notice"),
+    ("forward", "form", "settings"),
+    [
+        (optional, pair, {}),
+        (optional, pair, {"ranks": 2}),
+        (optional, pair, {"parallel": {"stages": 2, "trace": True}}),
+        (only_in_training, pair, {}),
+        (only_in_training, named, {}),
+    ],
+)
+def test_a_loss_for_optional_labels_is_used_and_keeps_its_accuracy(tmp_path, forward, form, settings):
+    found = train(tmp_path / "found", module(forward), data(form), **settings)
+    expected = train(tmp_path / "plain", mlp, data(pair), training={"loss": f"{__name__}:doubled"})
+    torch.testing.assert_close(weights(found), weights(expected))
+    assert (found.loss, found.accuracy) == pytest.approx((expected.loss, expected.accuracy))
+
+
+@pytest.mark.parametrize("form", [pair, named])
+@pytest.mark.parametrize("training", [{"loss": "cross_entropy"}, {"balance_classes": True}])
+def test_a_chosen_loss_replaces_the_one_for_optional_labels(tmp_path, form, training):
+    x, y = points(17, 0)
+    samples = list(map(form, x, y))
+    dataset = hpc_fl.from_torch(samples, samples, labels=y.tolist())
+    found = train(tmp_path / "found", module(optional), lambda _: dataset, training=training)
+    expected = train(tmp_path / "plain", mlp, lambda _: dataset, training=training)
+    torch.testing.assert_close(weights(found), weights(expected))
+
+
+def test_optional_labels_that_forward_ignores_need_no_setting(tmp_path):
+    def forward(self, x, labels=None):
+        del labels
+        return F.dropout(self.net(x), 0.5, self.training)
+
+    model = module(forward)
+    assert "warning" not in notices(train(tmp_path, model, data(pair), rounds=1))
+
+
+@pytest.mark.parametrize(
+    ("forward", "message"),
     [
         (penalised, "does not depend on the targets"),
-        (optional, "plain tensor without 'labels'"),
+        (lambda self, x: {"logits": self.net(x), "loss": self.net(x).mean()}, "does not depend"),
+        (with_margin, "another output with 'labels'"),
         (
-            lambda self, x, labels=None: with_loss(self.net(x), labels if self.training else None),
-            "evaluation",
+            lambda self, x, labels=None: self.net(x) if labels is None else doubled(self.net(x), labels),
+            "no loss",
         ),
         (lambda self, x, y=None: with_loss(self.net(x), y if y is None else y[:, 0]), "IndexError"),
     ],
 )
-def test_a_loss_that_cannot_be_the_tasks_is_replaced_with_a_warning(tmp_path, forward, notice):
-    found = train(tmp_path / "found", module(forward), data(pair), rounds=1)
+def test_what_forward_does_for_training_is_only_ignored_if_the_loss_is_named(tmp_path, forward, message):
+    with pytest.raises(ModelError, match=message):
+        train(tmp_path / "auto", module(forward), data(pair), rounds=1)
+    found = train(
+        tmp_path / "named", module(forward), data(pair), rounds=1, training={"loss": "cross_entropy"}
+    )
     torch.testing.assert_close(weights(found), weights(train(tmp_path / "plain", mlp, data(pair), rounds=1)))
-    assert notice in notices(found)
 
 
 class Causal(nn.Embedding):
@@ -188,6 +228,24 @@ def test_a_loss_without_logits_is_understood_although_the_first_samples_have_no_
 def test_a_causal_model_never_learns_to_copy_because_the_first_samples_have_no_labels(tmp_path):
     with pytest.raises(DataError, match="repeat the inputs"):
         train(tmp_path, Causal, token_arrays(slice(2))[1], parties=1)
+
+
+def test_a_site_whose_arrays_hold_unshifted_labels_is_refused(tmp_path):
+    def site(rank):
+        return hpc_fl.from_arrays(f"site{rank}", *[(TOKENS + rank) % 7] * 4)
+
+    with pytest.raises(DataError, match="repeat the inputs"):
+        train(tmp_path, Causal, site, ranks=2, parties=2, data={"name": "digits", "local": True})
+
+
+def test_targets_that_are_the_next_tokens_are_not_shifted_by_a_loss_for_optional_labels(tmp_path):
+    class Optional(Causal):
+        def forward(self, tokens, labels=None):
+            return super().forward(tokens, labels)["logits" if labels is None else "loss"]
+
+    following = (TOKENS + 1) % 7
+    result = train(tmp_path, Optional, lambda _: hpc_fl.from_arrays("next", *[TOKENS, following] * 2))
+    assert result.loss == pytest.approx(F.cross_entropy(result.model(TOKENS).mT, following).item())
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional
 
 import hpc_fl
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.training.objectives.losses import ProbabilityCrossEntropy
 
 X = torch.randn(101, 3, generator=torch.Generator().manual_seed(0))
@@ -71,6 +71,9 @@ def accuracy(outputs, threshold=0.5):
         (lambda x: functional.interpolate(x.sigmoid()[:, None], 3).max(2).values, 1, "loop"),
         (lambda x: x.sigmoid().squeeze(-1).clamp(1e-9, 1), 1, "vmap"),
         (lambda x: functional.softmax(x, 1)[:, 1], 2, "loop"),
+        (lambda x: 1 / (1 + (-x).exp()), 1, "loop"),
+        (lambda x: 1 - x.sigmoid(), 1, "loop"),
+        (lambda x: (x[:, 0].sigmoid() + (x[:, 1].tanh() + 1) * 0.5) / 2, 2, "loop"),
     ],
 )
 def test_bce_trains_and_scores_probabilities_as_torch_does(train, end, width, executor):
@@ -96,7 +99,13 @@ def test_saturated_probabilities_have_torchs_loss_and_a_finite_gradient():
 
 
 @pytest.mark.parametrize(
-    "end", [lambda x: x * x.sigmoid(), lambda x: x.sigmoid().clone().sub_(0.5), lambda x: x / 99 + 0.5]
+    "end",
+    [
+        lambda x: x * x.sigmoid(),
+        lambda x: x.sigmoid().clone().sub_(0.5),
+        lambda x: x / 99 + 0.5,
+        lambda x: x.sigmoid() / (x.abs() + 1).detach(),
+    ],
 )
 def test_other_outputs_stay_logits_whatever_their_values(train, end):
     result, said = train(lambda: Ends(end), loss="bce")
@@ -127,20 +136,85 @@ def test_a_models_own_bce_loss_gets_an_accuracy_and_stays_the_monitored_score(tr
     assert '"key":"loss"' in manifest
 
 
-def test_a_sigmoid_in_evaluation_alone_gets_a_warning(train):
-    class Sigmoid(nn.Module):
+@pytest.mark.parametrize(("end", "width", "loss"), [(nn.Sigmoid(), 1, "bce"), (nn.Softmax(1), 2, "auto")])
+def test_probabilities_in_evaluation_alone_are_refused(train, end, width, loss):
+    class InEvaluation(nn.Module):
         def forward(self, x):
-            return x if self.training else x.sigmoid()
+            return x if self.training else end(x)
 
-    assert "warning: in evaluation mode alone" in train(lambda: Ends(Sigmoid()), loss="bce")[1]
+    with pytest.raises(ModelError, match="in evaluation mode alone"):
+        train(lambda: Ends(InEvaluation(), width), loss=loss)
 
 
 @pytest.mark.parametrize(
-    ("widths", "warns"), [((8, 2), True), ((8, 1), True), ((2, 8), False), ((8, 5), False), ((8,), False)]
+    ("end", "executor"),
+    [(nn.Softmax(1), "loop"), (nn.Softmax(1), "vmap"), (lambda x: x.log_softmax(1).exp(), "loop")],
 )
-def test_a_tuple_warns_only_if_a_later_tensor_fits_the_classes_and_the_first_does_not(train, widths, warns):
-    _, said = train(lambda: Ends(lambda x: tuple(x[:, :width] for width in widths), 8))
-    assert ("warning: the scored tensor has 8 outputs and does not fit the 2 classes" in said) == warns
+def test_a_final_softmax_trains_and_scores_as_torchs_nll_loss(train, end, executor):
+    torch.manual_seed(0)
+    plain = Ends(end, 2)
+    result, said = train(lambda: copy.deepcopy(plain), executor=executor)
+    optimizer = torch.optim.SGD(plain.parameters(), 1.0)
+    for _ in range(20):
+        optimizer.zero_grad()
+        functional.nll_loss(plain(X).log(), Y).backward()
+        optimizer.step()
+    torch.testing.assert_close(result.model.weight, plain.weight, rtol=1e-4, atol=1e-5)
+    assert result.loss == pytest.approx(functional.nll_loss(plain(X).log(), Y).item(), rel=1e-4)
+    assert result.accuracy == accuracy(plain(X)[:, 1])
+    assert "warning" not in said
+
+
+def test_a_softmax_of_unknown_operations_is_refused_until_the_loss_is_named(train):
+    def model():
+        return Ends(lambda x: x.exp() / x.exp().sum(1, keepdim=True), 2)
+
+    with pytest.raises(ModelError, match="look like probabilities"):
+        train(model)
+    result, said = train(model, loss="cross_entropy")
+    assert result.loss == pytest.approx(functional.cross_entropy(result.model(X), Y).item(), rel=1e-4)
+    assert "warning: the model's outputs look like probabilities" in said
+
+
+def test_an_option_that_needs_logits_refuses_a_final_softmax(train):
+    with pytest.raises(ConfigError, match="balance_classes needs logits"):
+        train(lambda: Ends(nn.Softmax(1), 2), balance_classes=True)
+
+
+def slices(widths):
+    return lambda: Ends(lambda x: tuple(x[:, :width] for width in widths), 8)
+
+
+@pytest.mark.parametrize("widths", [(8, 2), (8, 1)])
+def test_a_tuple_is_refused_if_a_later_tensor_fits_the_classes_and_the_first_does_not(train, widths):
+    with pytest.raises(ModelError, match="may hold features"):
+        train(slices(widths))
+
+
+@pytest.mark.parametrize("widths", [(2, 8), (2, 2), (8, 5), (8,)])
+def test_the_first_tensor_of_other_tuples_is_scored(train, widths):
+    result, said = train(slices(widths))
+    assert result.loss == pytest.approx(functional.cross_entropy(result.model(X)[0], Y).item(), rel=1e-4)
+    assert "warning" not in said
+
+
+class WithHead(nn.Module):
+    def __init__(self, features, outputs, form=lambda features, logits: (features, logits)):
+        super().__init__()
+        self.body = nn.Linear(3, features)
+        self.head = nn.Sequential(nn.Dropout(0.1), nn.Linear(features, outputs))
+        self.form = form
+
+    def forward(self, x):
+        features = self.body(x)
+        return self.form(features, self.head(features))
+
+
+@pytest.mark.parametrize(("features", "outputs", "y"), [(2, 2, Y), (8, 5, Y), (3, 3, X)])
+def test_features_before_their_heads_outputs_are_refused_whatever_their_width(train, features, outputs, y):
+    with pytest.raises(ModelError, match="may hold features"):
+        train(lambda: WithHead(features, outputs), y)
+    assert "warning" not in train(lambda: WithHead(features, outputs, lambda *both: both[::-1]), y)[1]
 
 
 def test_the_error_for_one_output_covers_a_sigmoid(train):

@@ -37,7 +37,7 @@ INITIAL_MODEL: Final = MessageKind(
 )
 MODEL_CALL: Final = MessageKind(
     "model call",
-    "whether the model computes its own loss, and over what it averages",
+    "whether the model computes its own loss, over what it averages, and whether the site refuses the loss",
     "the form of the site's batches",
 )
 PUBLIC_SAMPLES: Final = MessageKind(

@@ -14,6 +14,7 @@ PARTY_METADATA: Final = MessageKind(
     "party metadata",
     "each party's name, its numbers of training and held-out rows (and of held-out tokens and bytes), the "
     "names, shapes and types of the model's inputs, declared class names, whether the rows fit in memory, "
+    "whether `collate_fn` encodes class labels, and whether as probabilities, "
     "whether the site has warnings, and under differential privacy which kinds of data-dependent step "
     "read its data",
     "all of this, for each site. A party is named after its file unless `data.site` is set",

@@ -72,7 +72,13 @@ def why_batches_untraceable(source: Source) -> str | None:
 
 
 def require_supported_batches(
-    config: Config, example: Batch, call: ModelCall, *, collated: bool, classes_first: bool = False
+    config: Config,
+    example: Batch,
+    call: ModelCall,
+    *,
+    collated: bool,
+    classes_first: bool = False,
+    ends_in_softmax: bool = False,
 ) -> None:
     """Raise ConfigError for an option that cannot work with such batches, or with a model that is so called.
 
@@ -82,6 +88,7 @@ def require_supported_batches(
         call: How the model takes a batch.
         collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
         classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
+        ends_in_softmax: Whether the model returns the probabilities of classes.
     """
     strategy = _strategy(config)
     inputs = example.inputs
@@ -89,6 +96,7 @@ def require_supported_batches(
         {"strategy: distil": strategy.is_of_family("distillation"), "student": bool(config.student)}
     )
     combining = [*distilling, *_chosen({"strategy: ensemble": strategy.is_of_family("ensemble")})]
+    balancing = _chosen({"training.balance_classes": config.training.balance_classes})
     # Whether the inputs are one tensor of a fixed shape, with a row for each sample.
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
     stacks = stacks and example.rows == len(example)
@@ -98,6 +106,7 @@ def require_supported_batches(
         "a model that does not compute its own loss": [] if call.plain else options_needing_tensors(config),
         "inputs that are one tensor of a fixed shape": [] if stacks else distilling,
         "logits with the classes last, such as logits.movedim(1, -1)": distilling if classes_first else [],
+        "logits, and no final softmax": [*combining, *balancing] if ends_in_softmax else [],
         "logits for a built-in loss, which the model's own loss does not match": (
             combining if call.own_loss and call.task is None else []
         ),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import asdict, replace
 from typing import Any, Final, Protocol
 from zlib import crc32
@@ -24,13 +25,13 @@ from hpc_fl.data.people import RunPeople
 from hpc_fl.data.precision import find_blurred
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
-from hpc_fl.data.source import BatchSource, has_flat_targets, has_soft_labels
+from hpc_fl.data.source import BatchSource, has_coded_labels, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties, text_size, tokens_per_byte
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.data.stores import Stores
-from hpc_fl.errors import DataError, few
+from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import can_compare
 
 _UNWEIGHTED: Final = "an iterable data set without a size"
@@ -97,6 +98,9 @@ def gather_parties(
     # A party's id is its place in this list. Parties of a resumed run keep theirs, even if they are absent.
     names = list(dict.fromkeys((*order, *before.parties, *(party["name"] for party in parties))))
     hosted = _hosted(local_data, parties, names, transport, stores, example)
+    if not before.guessed_loss:
+        sample = _with_agreed_labels(config, hosted.dataset.train, sites)
+        hosted = replace(hosted, dataset=replace(hosted.dataset, train=sample))
     provenance = Provenance.combined(Provenance(**site["provenance"]) for site in sites if site["provenance"])
     by_name = {party["name"]: party for party in parties}
     in_order = [by_name[name] for name in order]
@@ -174,6 +178,34 @@ def _example(parties: Sequence[Metadata], at_hand: Sequence[data.Source | None])
     return zeros
 
 
+def _with_agreed_labels(config: Config, example: data.Source, sites: Sequence[Metadata]) -> data.Source:
+    """Return a copy of the example that has soft labels only if all parties do.
+
+    Other codes of a class, such as an ordinal one, look like probabilities at a site with a single class.
+
+    Raises:
+        ConfigError: If some parties have soft labels, and the samples of others have no class labels.
+    """
+    forms = {form for site in sites for form in site["labels"]}
+    if forms >= {"soft", "other"} and config.training.loss == "auto" and config.calls_model:
+        raise ConfigError(
+            "training.loss: auto cannot choose, because collate_fn turns class labels into probabilities for "
+            "only some parties. Set training.loss=cross_entropy for classes, or mse for a regression."
+        )
+    if not isinstance(example, data.ArraySource | BatchSource):
+        return example
+    agreed = copy(example)
+    agreed.soft_labels = forms == {"soft"}
+    agreed.coded_labels = "other" not in forms
+    return agreed
+
+
+def _label_form(source: data.Source) -> str:
+    if has_soft_labels(source):
+        return "soft"
+    return "coded" if has_coded_labels(source) else "other"
+
+
 def _facts(
     parties: Sequence[Metadata], test: Fingerprint, classes: int | None, *, private: bool
 ) -> Fingerprint:
@@ -214,6 +246,7 @@ def _site_metadata(local_data: data.LocalData, rank: int, *, private: bool) -> M
         "parties": parties,
         "test": test if local_data.test is None else {**test, **layout(local_data.test)},
         "classes": local_data.classes or 0,
+        "labels": sorted({_label_form(party.train) for party in local_data.parties.values()}),
         # False, or the name of the site's first party if its data have caused warnings.
         "warns": warns and next(iter(local_data.parties), ""),
         "compares": can_compare(),

@@ -50,6 +50,11 @@ class ResumeInfo:
     """Those releases held out random windows of text, and kept all the windows of a shuffled role."""
     other_arithmetic: Annotated[bool, _BeforeFormat(12)] = False
     """Those releases computed some runs differently. This only decides on a notice."""
+    guessed_loss: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases chose a loss where the model or the targets had two readings.
+
+    They ignored a loss for optional labels and a final softmax, and one site decided on soft labels.
+    """
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()

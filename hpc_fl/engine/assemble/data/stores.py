@@ -20,7 +20,14 @@ from hpc_fl.core.rng import key
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.loader_form import forms_of
 from hpc_fl.data.loading.loader import Loader
-from hpc_fl.data.source import BatchSource, is_lazy, label_refusal, mapped_bytes, overlap_bytes
+from hpc_fl.data.source import (
+    BatchSource,
+    has_flat_targets,
+    is_lazy,
+    label_refusal,
+    mapped_bytes,
+    overlap_bytes,
+)
 from hpc_fl.data.stores.on_demand import OnDemandStore, column_mask
 from hpc_fl.data.stores.streams import StreamSource, StreamStore
 from hpc_fl.engine.assemble.data.in_memory import options_needing_random_access, options_needing_tensors
@@ -38,6 +45,11 @@ _MAPPED_SHARE: Final = 0.5
 _OVERLAP_BYTES: Final = 16 << 20
 """Overlapping windows of text are cut on demand if all of them together would take more than this."""
 _CPU: Final = torch.device("cpu")
+_TWO_TARGET_SHAPES: Final = (
+    "training.batches: not set, but your function for local= or evaluate= can get the targets in two shapes, "
+    "and the wrong one makes a loss broadcast. Set training.batches=loader for targets (b,), as a DataLoader "
+    "yields them, or training.batches=converted for (b, 1)."
+)
 
 Role = Literal["training", "test", "shared test"]
 
@@ -81,14 +93,23 @@ class Stores:
         """Return whether samples are read on demand. The first call for a role decides, and is collective.
 
         Raises:
-            ConfigError: If an option cannot work with samples that must be read on demand.
+            ConfigError: If an option cannot work with samples that must be read on demand, or if the shape in
+                which the user's function takes its targets is not known.
             DataError: If the run needs converted batches, and a source has none.
         """
         self.require_usable(role, sources)
         if role not in self._access:
-            self._note_forms(role, sources)
-            wanted = _Access(int(allgather_integers(self._transport, self._wanted(role, sources)).max()))
-            self._access[role] = self._allowed(role, wanted, sources)
+            needs_form = self._has_function_without_form(role)
+            # Batches of a BatchSource are handed over with the shape in which their targets were collated.
+            arrays = [source for source in sources if not isinstance(source, BatchSource)]
+            reshapes = needs_form and any(map(has_flat_targets, arrays))
+            by_rank = allgather_integers(self._transport, self._wanted(role, sources), reshapes)
+            wanted, any_reshapes = by_rank.max(0).tolist()
+            if any_reshapes:
+                raise ConfigError(_TWO_TARGET_SHAPES)
+            if needs_form:
+                self._note_forms(sources)
+            self._access[role] = self._allowed(role, _Access(wanted), sources)
         return self._access[role] > _Access.IN_MEMORY
 
     def require_usable(self, role: Role, sources: Sequence[data.Source], party: str | None = None) -> None:
@@ -200,13 +221,15 @@ class Stores:
         """Return the shared test set, tied to the data loader if it is read on demand."""
         return self.loader.add(source) if self.on_demand("shared test", [source]) else source
 
-    def _note_forms(self, role: Role, sources: Sequence[data.Source]) -> None:
-        """Add the run's one notice if a function gets these sources in a form that a DataLoader's is not."""
+    def _has_function_without_form(self, role: Role) -> bool:
+        """Return whether a user's function gets these samples, and ``training.batches`` is unset."""
         config = self._config
-        if config.training.batches is not None or self._has_noted_forms or options_changing_batches(config):
-            return
         function = config.training.local if role == "training" else config.evaluate.function
-        if function is None:
+        return function is not None and config.training.batches is None
+
+    def _note_forms(self, sources: Sequence[data.Source]) -> None:
+        """Add the run's one notice if a function gets these sources in a form that a DataLoader's is not."""
+        if self._has_noted_forms or options_changing_batches(self._config):
             return
         for forms in filter(None, map(forms_of, sources)):
             if forms.converted.signature != forms.loader.signature:

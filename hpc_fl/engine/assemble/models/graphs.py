@@ -1,4 +1,4 @@
-"""Warns of two habits of graph models that go wrong in a federation: node masks and cached edges."""
+"""Finds two habits of graph models that go wrong in a federation: node masks and cached edges."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.config import Config
+from hpc_fl.config.accept import UNAPPLIED_MASKS, how_to_accept
 from hpc_fl.core.forward import ModelCall, Output
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import Batch
@@ -29,8 +30,8 @@ def has_node_masks(batch: Batch) -> bool:
     return _node_mask(batch, "train_mask") is not None
 
 
-def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator[str]:
-    """Yield a warning if the run trains on a graph's held-out nodes, or scores its training nodes."""
+def mask_faults(config: Config, call: ModelCall, parties: Parties) -> Iterator[str]:
+    """Yield a refusal if the run trains on a graph's held-out nodes, or scores its training nodes."""
     example = parties.store.example(1)
     if example is None or (trained := _node_mask(example, "train_mask")) is None:
         return
@@ -47,10 +48,10 @@ def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator
             faults.append("scores training nodes")
     if faults:
         yield (
-            f"warning: train_mask and test_mask are not applied, so the run {' and '.join(faults)}. Set "
+            f"train_mask and test_mask are not applied, so the run {' and '.join(faults)}. Set "
             f"y = y.where(train_mask, {IGNORED}) in the training graphs, and y = y.where(test_mask, "
             f"{IGNORED}) in copies of them for the test. For other targets than classes, let forward return "
-            "{'loss': masked_loss}."
+            f"{{'loss': masked_loss}}. {how_to_accept(UNAPPLIED_MASKS, config.accept)}"
         )
 
 

@@ -71,8 +71,9 @@ from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
+from hpc_fl.training.objectives.heads import with_head_outputs
 from hpc_fl.training.objectives.losses import one_output_each
-from hpc_fl.training.objectives.probabilities import with_probabilities
+from hpc_fl.training.objectives.probabilities import class_dims, with_probabilities
 from hpc_fl.training.objectives.probe import find_call
 from hpc_fl.training.seeding import Stream
 
@@ -359,11 +360,17 @@ def _try_module(
     attributes = attributes_of(module)
     weights = None if is_guarded else InitialWeights(module)
     with trials(module, batch) if is_guarded else nullcontext(TrialFindings()) as findings:
-        call = find_call(module, batch, config.training.loss)
+        loss = config.training.loss
+        if loss == "auto" and config.training.balance_classes:
+            loss = "cross_entropy"
+        call = find_call(module, batch, loss, as_format_14=before.guessed_loss)
         trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
         needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
-        if needs_logits or _may_be_binary(config, trial):
+        may_end_in_softmax = _takes_cross_entropy(config, trial) and not before.guessed_loss
+        if needs_logits or may_end_in_softmax or _may_be_binary(config, trial):
             trial = with_probabilities(trial, module, batch)
+        if trial.other_outputs:
+            trial = with_head_outputs(trial, module, batch)
         matrices = frozenset[str]()
         if config.training.rest is not None:
             matrices = _muon_parameters(config, module, batch, call)
@@ -390,6 +397,13 @@ def _check_complex_parameters(config: Config, module: nn.Module) -> None:
                 f"{option} does not support complex parameters, such as {names[0]}. Train without it, or "
                 "store them as torch.view_as_real(weight) and call torch.view_as_complex in forward."
             )
+
+
+def _takes_cross_entropy(config: Config, trial: TrialResult) -> bool:
+    """Return whether the built-in cross-entropy compares the outputs with integer targets."""
+    if config.training.loss == "auto" and not trial.call.own_loss:
+        return bool(class_dims(trial.outputs, trial.targets))
+    return config.training.loss == "cross_entropy" and bool(class_dims(trial.outputs, trial.targets))
 
 
 def _may_be_binary(config: Config, trial: TrialResult) -> bool:

@@ -244,7 +244,10 @@ def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
 
 def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> Evaluator:
     """Build the evaluator of a global model, or of an ensemble. Every rank must call this."""
-    targets = targets_of(context.parties.recipe, context.work.loss) if context.model.call.plain else ()
+    call = context.model.call
+    targets: Sequence[Target] = ()
+    if call.plain or (call.logits_apart and call.task is not None):  # These scores call the model on x alone.
+        targets = targets_of(context.parties.recipe, standard_loss(context.work.loss))
     if not strategy.is_of_family("ensemble"):
         return make_evaluator(Evaluator, context, metrics, targets=targets)
     if context.parties.test is None:
@@ -284,15 +287,10 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
         return
     if call.dropped:
         yield f"the model does not take the batch entries {few(sorted(call.dropped))}, which are left out"
-    if call.unused_loss:
+    if call.unused_loss and config.training.local is None:
         yield (
             "warning: the model returns a loss that does not depend on the targets. Training ignores that "
             "loss. To use it, give forward() an argument 'labels', and return the whole loss."
-        )
-    if call.unused_labels and config.training.loss == "auto":
-        yield (
-            f"warning: training uses a built-in loss and does not pass the targets, because "
-            f"{call.unused_labels}. If that is intended, name the loss in training.loss."
         )
     if isinstance(loss, CustomLoss) and loss.notice:
         yield loss.notice
@@ -345,5 +343,5 @@ def _own_loss_notices(call: ModelCall, loss: OwnLoss, *, is_scored: bool) -> Ite
             "warning: the model's loss is not a plain mean over samples or labels, so the reported loss "
             "and training.accumulate weight its batch means, and depend a little on the batches"
         )
-    if call.task is None and not loss.classifies:
+    if loss.standard is None and not loss.classifies:
         yield "no accuracy is measured, because the model's logits are not class scores for its targets"

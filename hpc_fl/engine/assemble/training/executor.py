@@ -183,9 +183,8 @@ def make_executor(
         function = context.function
         if context.stages is not None:
             function = context.stages.around(function)
-        as_loader = training.batches == "loader"
         return FunctionExecutor(
-            model, store, work, buffers, function, as_loader=as_loader, party_names=context.party_names
+            model, store, work, buffers, function, form=training.batches, party_names=context.party_names
         )
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.

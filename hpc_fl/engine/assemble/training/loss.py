@@ -8,7 +8,6 @@ from typing import Final
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
 from hpc_fl import data
 from hpc_fl.comm.control import allgather_integers
@@ -17,7 +16,7 @@ from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
-from hpc_fl.data.batch import Batch, are_probabilities
+from hpc_fl.data.batch import are_probabilities
 from hpc_fl.data.source import float_label_advice, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
@@ -38,12 +37,13 @@ from hpc_fl.training.objectives.losses import (
     CustomLoss,
     Hinge,
     Loss,
+    NegativeLogLikelihood,
     ProbabilityCrossEntropy,
     one_output_each,
     scores_classes,
 )
 from hpc_fl.training.objectives.objective import OwnLoss, standard_loss
-from hpc_fl.training.objectives.probabilities import calls_bce
+from hpc_fl.training.objectives.probabilities import calls_bce, class_dims, sum_to_one
 from hpc_fl.training.objectives.probe import labels_repeat_inputs
 from hpc_fl.training.objectives.target_shapes import with_target_shape
 
@@ -51,7 +51,7 @@ _CHECKED_PARTIES: Final = 100
 """The number of parties whose targets are checked before the start, if rows are read lazily."""
 _CHECKED_SAMPLES: Final = 64
 """The number of samples on which a language model's labels are compared with its inputs."""
-_FIRST_IS_SCORED: Final = (
+FIRST_IS_SCORED: Final = (
     "Of a tuple, the first tensor is scored: return the logits first, or as {'logits': ...}."
 )
 _NO_LABELS: Final = "For a regression, set training.loss=mse. Classes are one integer per sample or position."
@@ -85,7 +85,7 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
         check_outputs(trial, loss, dataset)
     except ModelError as error:
         raise ModelError(f"{str(error).rstrip('.')}. {OWN_FUNCTIONS_ADVICE}") from error
-    return _for_probabilities(loss, trial)
+    return _for_probabilities(config, loss, trial)
 
 
 def loss_name(loss: Loss) -> str:
@@ -101,6 +101,10 @@ def _own_task(dataset: data.Dataset, trial: TrialResult) -> str | None:
     """Return the built-in loss whose notion of a prediction applies to a model with its own loss."""
     if trial.call.task is None and has_soft_labels(dataset.train) and _has_logit_for_each_target(trial):
         return "cross_entropy"
+    # Without its targets, a model may return embeddings and no class scores.
+    is_other_width = trial.outputs.dim() == 2 and dataset.classes not in (None, trial.outputs.shape[1])
+    if trial.call.logits_apart and trial.call.task == "cross_entropy" and is_other_width:
+        return None
     return trial.call.task
 
 
@@ -117,105 +121,52 @@ def _soft_cross_entropy(targets: Tensor) -> Loss | None:
     return LOSSES["cross_entropy"] if are_probabilities(targets, -1) else None
 
 
-def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
+def built_in_modes(config: Config) -> set[str]:
+    """Return the modes, of "train" and "eval", in which no function of the user replaces the loss."""
+    functions = {"train": config.training.local, "eval": config.evaluate.function}
+    return {mode for mode, function in functions.items() if function is None}
+
+
+def _for_probabilities(config: Config, loss: Loss, trial: TrialResult) -> Loss:
     """Return the loss that scores the outputs as probabilities if they are, and otherwise ``loss``."""
-    if trial.targets is None or not one_output_each(trial.outputs, loss.labels_of(trial.targets)):
+    targets = trial.targets
+    if targets is None:
+        return loss
+    gets_probabilities = built_in_modes(config) <= set(trial.probabilities)
+    is_chosen_for_classes = config.training.loss == "auto" and not targets.is_floating_point()
+    if isinstance(loss, CrossEntropy) and is_chosen_for_classes and gets_probabilities:
+        return NegativeLogLikelihood(loss)
+    if not one_output_each(trial.outputs, loss.labels_of(targets)):
         return loss
     if not isinstance(loss, CustomLoss | OwnLoss):
-        return ProbabilityCrossEntropy() if loss is LOSSES["bce"] and "train" in trial.probabilities else loss
-    aligned = trial.call.align(trial.outputs, trial.targets)
+        return ProbabilityCrossEntropy() if loss is LOSSES["bce"] and gets_probabilities else loss
+    aligned = trial.call.align(trial.outputs, targets)
     is_bce = calls_bce(loss, *aligned) if isinstance(loss, CustomLoss) else trial.calls_bce
     if is_bce or (loss.classifies and trial.probabilities):
         loss.classifies = loss.scores_probabilities = True
     return loss
 
 
-def output_notices(config: Config, trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
-    """Yield a sentence if the scored outputs are no logits, or may be another tensor than the user means."""
-    if not isinstance(loss, OwnLoss | CustomLoss):  # The user's own loss knows what it gets.
-        yield from _misread_output_notices(config, trial, loss, parties.store)
-    if trial.outputs.is_complex() and not isinstance(loss, OwnLoss):
-        yield (
-            "warning: the model's outputs are complex, and the loss gets only their real parts. Return "
-            "outputs.real, or torch.view_as_real(outputs) with targets of that form."
-        )
-    if loss.scores_probabilities and parties.recipe is not None:
-        yield (
-            "warning: the model returns probabilities, but the scores of a table's single targets and its "
-            "predictions need logits. Remove the model's sigmoid."
-        )
-    elif loss.scores_probabilities:
+def takes_second_softmax(trial: TrialResult, loss: Loss) -> bool:
+    """Return whether the loss applies a softmax to outputs that are probabilities in some mode."""
+    if not isinstance(loss, CrossEntropy) or isinstance(loss, NegativeLogLikelihood):
+        return False
+    return bool(trial.probabilities) or sum_to_one(trial.outputs, 1 if loss.classes_first else -1)
+
+
+def output_notices(config: Config, trial: TrialResult, loss: Loss) -> Iterator[str]:
+    """Yield a sentence if the scored outputs are no logits, or are one of several tensors that could be."""
+    if loss.scores_probabilities:
         yield "the loss and the scores take the model's outputs as probabilities, which predict 1 above 0.5"
-    elif trial.probabilities and loss.classifies:
+    elif isinstance(loss, NegativeLogLikelihood):
+        yield "the model ends in a softmax, so the loss is -log p(label), without a second softmax"
+    elif config.training.loss == "cross_entropy" and takes_second_softmax(trial, loss):
         yield (
-            "warning: in evaluation mode alone, the model returns probabilities and no logits, so its scores "
-            "are wrong. Apply the sigmoid in both modes, or in neither."
+            "warning: the model's outputs look like probabilities, and training.loss=cross_entropy applies a "
+            "softmax to them again. Return logits."
         )
-
-    targets = trial.targets
-    dim = 1 if loss.classes_first else -1
-    if targets is None or not loss.classifies or not scores_classes(trial.outputs, targets, dim):
-        return
-    # If the model returns a tuple, another of its tensors may be the logits that the user means.
-    widths = [output.shape[dim] for output in trial.other_outputs if scores_classes(output, targets, dim)]
-    widths += [2 for output in trial.other_outputs if one_output_each(output, targets)]  # a binary logit
-    width = _width(trial.outputs, loss)
-    classes = parties.dataset.classes
-    if width != classes and classes in widths:
-        yield (
-            f"warning: the scored tensor has {width} outputs and does not fit the {classes} classes, while a "
-            f"later tensor of the model's tuple does. {_FIRST_IS_SCORED}"
-        )
-    elif widths:
-        yield f"the scored tensor has {width} outputs. {_FIRST_IS_SCORED}"
-
-
-def _misread_output_notices(
-    config: Config, trial: TrialResult, loss: Loss, store: PartyStore
-) -> Iterator[str]:
-    """Yield a warning if the tensor that a built-in loss scores may be losses or hidden states."""
-    call = trial.call
-    if call.may_return_losses:
-        yield (
-            f"warning: the model needs {call.label_key!r} and returns one value for each sample, which "
-            "training takes as a prediction and fits to the targets. If these values are losses, return them "
-            "as {'loss': ...}. If they are predictions, return them as {'logits': ...}."
-        )
-    has_soft_targets = trial.targets is not None and trial.targets.is_floating_point()
-    takes_softmax = has_soft_targets and isinstance(loss, CrossEntropy) and not trial.probabilities
-    if takes_softmax and are_probabilities(trial.outputs, 1 if loss.classes_first else -1):
-        yield (
-            "warning: the model's outputs look like probabilities, and cross-entropy applies a softmax to "
-            "them again. Return logits, or set training.loss=mse."
-        )
-    if not (trial.is_only_tensor and call.plain and loss.classifies):
-        return
-    if trial.targets is None or trial.targets.dim() != 2:
-        return
-    # The user's collate_fn may take no more samples than a training batch has.
-    batch = store.example(min(config.training.batch_size or _CHECKED_SAMPLES, _CHECKED_SAMPLES))
-    if batch is not None and _targets_are_an_input(call, batch):
-        yield (
-            "warning: the targets equal the inputs, and the model returns neither 'logits' nor a loss. Its "
-            f"only tensor, of width {_width(trial.outputs, loss)}, is scored as logits, so it learns to copy "
-            "its input. Load a language model with its head, as AutoModelForCausalLM does. If copying is "
-            "intended, return the tensor as {'logits': ...}."
-        )
-
-
-def _targets_are_an_input(call: ModelCall, batch: Batch) -> bool:
-    """Return whether the labels that are not ignored vary, and equal a tensor that the model gets."""
-    targets = batch.targets
-    if targets is None:
-        return False
-    counted = targets != IGNORED
-    if len(torch.unique(targets[counted])) < 2:
-        return False
-    for given in pytree.tree_leaves(call.arguments(batch.inputs, None, torch.float32)):
-        is_like_targets = isinstance(given, Tensor) and given.shape == targets.shape
-        if is_like_targets and not given.is_floating_point() and (given == targets)[counted].all():
-            return True
-    return False
+    if loss.classifies and any(class_dims(output, trial.targets) for output in trial.other_outputs):
+        yield f"the scored tensor has {_width(trial.outputs, loss)} outputs. {FIRST_IS_SCORED}"
 
 
 def _task(dataset: data.Dataset, targets: Tensor) -> str:
@@ -320,7 +271,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
                 "sigmoid"
             )
         if trial.other_outputs:
-            advice += f". {_FIRST_IS_SCORED}"
+            advice += f". {FIRST_IS_SCORED}"
         raise ModelError(
             f"{given} for a sample, but the data have {classes} classes: its last layer needs {classes} "
             f"outputs{advice}"
@@ -336,7 +287,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
         if targets._version != version:
             raise ValueError("it changes them in place: let it begin with targets = targets.clone()")
     except (RuntimeError, IndexError, ValueError) as error:
-        advice = f". {_FIRST_IS_SCORED}" if trial.other_outputs else ""
+        advice = f". {FIRST_IS_SCORED}" if trial.other_outputs else ""
         if targets.shape[1:2] == (1,) and scores_classes(outputs, targets.squeeze(1), 1):
             advice = ". If the targets are classes, remove their dimension of size 1."
         if outputs.shape[1:].numel() > 1 and (floats := float_label_advice(dataset.train)):

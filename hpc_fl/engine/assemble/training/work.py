@@ -17,10 +17,8 @@ from hpc_fl.config.functions import import_function
 from hpc_fl.config.torch_names import WARMUP_COSINE
 from hpc_fl.config.training import FROM_PYTHON, ScheduleSection, Training
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
-from hpc_fl.data.source import has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -32,7 +30,7 @@ from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors import auto
-from hpc_fl.training.objectives.losses import CLASSES_FIRST, LOSSES, Loss
+from hpc_fl.training.objectives.losses import CLASSES_FIRST, LOSSES, Loss, NegativeLogLikelihood
 from hpc_fl.training.objectives.objective import standard_loss
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import has_state
@@ -59,7 +57,7 @@ def make_work(
         DataError: If a party has too few samples, or a target that the loss cannot take.
         ModelError: If the model's outputs cannot enter the loss.
     """
-    _require_same_call(trial.call, transport, soft_labels=has_soft_labels(parties.dataset.train))
+    _require_same_call(trial, transport)
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
     loss = make_loss(config, parties.dataset, trial)
     if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
@@ -67,9 +65,13 @@ def make_work(
             f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "
             "gets an output. Use auto, or set data.task=regression."
         )
-    classes_first = standard_loss(loss) is CLASSES_FIRST
     require_supported_batches(
-        config, example, trial.call, collated=parties.store.collated, classes_first=classes_first
+        config,
+        example,
+        trial.call,
+        collated=parties.store.collated,
+        classes_first=standard_loss(loss) is CLASSES_FIRST,
+        ends_in_softmax=isinstance(loss, NegativeLogLikelihood),
     )
     if config.calls_model:
         check_targets(loss, parties, transport, trial.outputs)
@@ -107,10 +109,11 @@ def make_work(
     )
 
 
-def _require_same_call(call: ModelCall, transport: Transport, *, soft_labels: bool) -> None:
+def _require_same_call(trial: TrialResult, transport: Transport) -> None:
     """Raise DataError if the model's loss means different things for the ranks' own data (collective)."""
     names = "own_loss", "task", "shifted", "per_label"
-    meaning = {name: getattr(call, name) for name in names} | {"soft class labels": soft_labels}
+    meaning = {name: getattr(trial.call, name) for name in names}
+    meaning["modes with probabilities"] = " and ".join(trial.probabilities) or "none"
     by_rank = allgather_json(declare(transport, MODEL_CALL), meaning)
     if difference := disagreement({f"rank {rank}": properties for rank, properties in enumerate(by_rank)}):
         raise DataError(

@@ -41,19 +41,27 @@ class Nodes(nn.Linear):
         return super().forward(self.features)
 
 
-def run(model, folder, *, sizes=(11, 11), trained="train_mask", scored="test_mask"):
+def run(model, folder, *, sizes=(11, 11), trained="train_mask", scored="test_mask", **settings):
     torch.manual_seed(0)
     parties = {party: [graph(nodes, trained)] for party, nodes in enumerate(sizes)}
     data = hpc_fl.from_torch(parties, [graph(counted=scored)], collate_fn=lambda some: some[0], classes=2)
-    return warnings_of(train(model, data, folder, rounds=1))
+    return warnings_of(train(model, data, folder, rounds=1, **settings))
 
 
-@pytest.mark.parametrize("trained", [None, "train_mask"])
-@pytest.mark.parametrize("scored", [None, "test_mask"])
-def test_each_unapplied_mask_is_named(trained, scored, tmp_path):
-    said = run(Nodes(), tmp_path, trained=trained, scored=scored)
-    assert ("trains on held-out nodes" in said) == (trained is None)
-    assert ("scores training nodes" in said) == (scored is None)
+@pytest.mark.parametrize(
+    ("trained", "scored", "faults"),
+    [
+        (None, None, "trains on held-out nodes and scores training nodes"),
+        (None, "test_mask", "trains on held-out nodes"),
+        ("train_mask", None, "scores training nodes"),
+    ],
+)
+def test_each_unapplied_mask_is_refused_by_name_unless_accepted(trained, scored, faults, tmp_path):
+    with pytest.raises(ModelError, match=rf"the run {faults}\. .*unapplied_node_masks"):
+        run(Nodes(), tmp_path, trained=trained, scored=scored)
+    assert "mask" not in run(
+        Nodes(), tmp_path, trained=trained, scored=scored, accept=["unapplied_node_masks"]
+    )
 
 
 def test_a_model_that_masks_its_own_loss_gets_no_warning(tmp_path):

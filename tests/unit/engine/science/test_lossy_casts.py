@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpc_fl
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, ModelError
 
 X = np.random.default_rng(0).normal(size=(21, 3))
 
@@ -90,7 +90,8 @@ def test_imaginary_parts_are_not_dropped_in_silence(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:Casting complex values")
-def test_complex_outputs_get_a_warning(tmp_path):
+def test_complex_outputs_are_refused(tmp_path):
     model = nn.Linear(3, 3)
     model.register_forward_hook(lambda _layer, _inputs, outputs: torch.fft.fft(outputs))
-    assert "outputs are complex" in run("arrays", X, X, tmp_path, model)
+    with pytest.raises(ModelError, match="outputs are complex"):
+        run("arrays", X, X, tmp_path, model)

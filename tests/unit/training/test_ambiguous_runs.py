@@ -1,0 +1,126 @@
+"""Float targets that are all 0 or 1 need a named loss, and stored runs keep their guesses."""
+
+import json
+import re
+
+import pytest
+import torch
+from laws.batch_runs import QUIET, points, train, weights
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+import hpc_fl
+from hpc_fl.errors import ModelError
+
+X, CLASSES = points(24, 0)
+BINARY = (X[:, 0] > 0).float()
+LOCAL = {"data": {"name": "digits", "local": True}, "parties": 2}
+ALL_0_OR_1 = "floats, and all 0 or 1"
+
+
+def line(outputs=1):
+    return lambda: nn.Linear(5, outputs)
+
+
+def rows(y, part=slice(None)):
+    return list(zip(X[part], y[part], strict=True))
+
+
+ENTRIES = {
+    "arrays": lambda y: hpc_fl.from_arrays("mine", X, y, X, y),
+    "on demand": lambda y: hpc_fl.from_torch(rows(y), rows(y)),
+    "sites": lambda y: hpc_fl.from_torch({site: TensorDataset(X, y) for site in "abc"}, TensorDataset(X, y)),
+}
+
+
+@pytest.mark.parametrize("entry", ENTRIES)
+@pytest.mark.parametrize("y", [BINARY, (X[:, :3] > 0).float()], ids=["one label", "several labels"])
+def test_float_labels_are_refused_until_the_loss_is_named(tmp_path, entry, y):
+    model = line(y[0].numel())
+    with pytest.raises(ModelError, match=ALL_0_OR_1):
+        train(tmp_path, model, lambda _: ENTRIES[entry](y), ranks=2)
+    result = train(tmp_path, model, lambda _: ENTRIES[entry](y), training={"loss": "bce"})
+    expected = functional.binary_cross_entropy_with_logits(result.model(X).view(y.shape), y)
+    assert result.loss == pytest.approx(expected.item(), rel=1e-5)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_counts_are_a_regression_although_one_site_and_the_test_set_have_only_0_and_1(tmp_path, ranks):
+    counts = BINARY.clone()
+    counts[13] = 2
+    data = hpc_fl.from_torch({"a": rows(BINARY), "b": rows(counts)}, rows(BINARY))
+    result = train(tmp_path, line(), lambda _: data, ranks=ranks, parties=2)
+    assert result.loss == pytest.approx(functional.mse_loss(result.model(X)[:, 0], BINARY).item(), rel=1e-5)
+
+
+def test_sites_with_local_data_go_by_the_shared_test_set(tmp_path):
+    def site(test_y):
+        return lambda rank: hpc_fl.from_torch(
+            {f"site{rank}": TensorDataset(X + rank, BINARY)}, TensorDataset(X, test_y)
+        )
+
+    with pytest.raises(ModelError, match=ALL_0_OR_1):
+        train(tmp_path, line(), site(BINARY), ranks=2, **LOCAL)
+    assert train(tmp_path, line(), site(2 * BINARY), ranks=2, **LOCAL).accuracy is None
+
+
+def test_a_site_without_a_shared_test_set_warns_only_itself(tmp_path, caplog):
+    def site(rank):
+        y = X[:, 0] if rank else BINARY
+        return hpc_fl.from_arrays(f"site{rank}", X + rank, y, X - rank, y)
+
+    train(tmp_path, line(), site, ranks=2, **LOCAL)
+    assert caplog.text.count("targets are all 0 or 1") == 1
+
+
+def shifted_error(outputs, targets):
+    return (outputs[:, 0] - targets.cumsum(-1).reshape(-1)).square()
+
+
+def test_a_loss_that_means_something_else_for_each_shape_of_targets_is_refused(tmp_path):
+    with pytest.raises(ModelError, match=r"different values for targets \(b,\) and \(b, 1\)"):
+        train(
+            tmp_path,
+            line(),
+            lambda _: ENTRIES["arrays"](X[:, 0]),
+            training={"loss": f"{__name__}:shifted_error"},
+        )
+
+
+class OptionalLoss(nn.Linear):
+    def forward(self, x, labels=None):
+        logits = super().forward(x)
+        return logits if labels is None else 5 * functional.cross_entropy(logits, labels)
+
+
+def scored_on_columns(_model, batches, _context):
+    assert all(y.dim() == 2 for _, y in batches)
+    return {"loss": 1.0}
+
+
+@pytest.mark.parametrize(
+    ("model", "y", "loss", "evaluate"),
+    [
+        (line(), BINARY, "mse", scored_on_columns),
+        (lambda: OptionalLoss(5, 3), CLASSES, "cross_entropy", None),
+        (lambda: nn.Sequential(nn.Linear(5, 3), nn.Softmax(1)), CLASSES, "cross_entropy", None),
+    ],
+)
+def test_a_stored_run_keeps_the_loss_and_the_batches_that_were_guessed(tmp_path, model, y, loss, evaluate):
+    def run(folder, rounds, **training):
+        settings = {"rounds": rounds, "parties": 2, "partition": "shuffle", "telemetry": QUIET}
+        config = hpc_fl.make_config(settings | {"training": {"executor": "loop"} | training})
+        options = {"model": model, "dataset": ENTRIES["arrays"](y), "evaluate": evaluate}
+        return hpc_fl.train(config, run_dir=folder, resume=folder.exists(), **options)
+
+    stored = tmp_path / "stored"
+    run(stored, 1, loss=loss, batches="converted")
+    settings = (stored / "config.yaml").read_text().replace(f"loss: {loss}", "loss: auto")
+    settings = re.sub(r"^format: \d+", "format: 14", settings.replace("batches: converted", "batches: null"))
+    (stored / "config.yaml").write_text(settings)
+    facts = json.loads((stored / "versions.json").read_text())
+    (stored / "versions.json").write_text(json.dumps(facts | {"format": 14}))
+
+    expected = run(tmp_path / "named", 2, loss=loss, batches="converted")
+    assert torch.equal(weights(run(stored, 2)), weights(expected))
