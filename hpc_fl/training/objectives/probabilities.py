@@ -54,7 +54,7 @@ class _Watch(TorchFunctionMode):
     def __init__(self, *, computes: bool) -> None:
         super().__init__()
         self._computes = computes
-        self.bounds: Any = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+        self.bounds: Any = WeakTensorKeyDictionary()
         self.reached_bce = False
 
     def holds_probabilities(self, tensor: object) -> bool:

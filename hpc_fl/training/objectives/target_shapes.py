@@ -4,7 +4,7 @@ Stores keep such targets as (b, 1), and code has been written for either shape. 
 wrong one: it broadcasts (b,) with (b, 1) to (b, b), which compares every output with every target.
 
 A run therefore passes float targets in the shape that does not broadcast, with a notice, and rejects a loss
-that broadcasts with both.
+that broadcasts with both, or that has another meaning with each.
 """
 
 from __future__ import annotations
@@ -121,9 +121,17 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
             return replace(loss, flat_targets=flat)
         if problem is not None:
             return replace(loss, flat_targets=not flat, notice=_changed("training.loss", problem, not flat))
-        # Code for (b, 1), such as targets[..., 0], may run with (b,) too, and then means something else.
-        if _same(*(_on_made_up(form, outputs) for form in forms.values())):
-            return replace(loss, flat_targets=True)
+        return _with_shape_by_values(loss, outputs)
+
+
+def _with_shape_by_values(loss: CustomLoss, outputs: Tensor) -> CustomLoss:
+    """Choose for a loss that runs with both shapes of targets, and mixes the samples with (b,)."""
+    flat_loss = replace(loss, flat_targets=True)
+    if _same(_on_made_up(loss.per_sample, outputs), _on_made_up(flat_loss.per_sample, outputs)):
+        return flat_loss
+    if _ignores_pairing(flat_loss.per_sample, outputs):  # Code for (b, 1), such as targets[..., 0].
+        problem = _Problem("it compares all outputs with one value")
+        return replace(loss, notice=_changed("training.loss", problem, flat=False))
     return replace(loss, depends_on_shape=True)
 
 
@@ -220,5 +228,5 @@ def _mixes_samples(loss: Compare, like: Tensor) -> bool:
 
 
 def _ignores_pairing(metric: Compare, like: Tensor) -> bool:
-    """Return whether a metric is the same if the targets belong to other outputs."""
+    """Return whether a metric or a loss is the same if the targets belong to other outputs."""
     return _same(_on_made_up(metric, like), _on_made_up(metric, like, order=[0, 2, 1, 3]))

@@ -237,7 +237,8 @@ def test_only_both_functions_with_a_loaders_batches_take_negative_labels(tmp_pat
 @pytest.mark.parametrize("entry", ["arrays", "tensors", "read once", "parties"])
 def test_all_ranks_refuse_to_guess_the_shape_of_a_functions_targets(tmp_path, entry, function):
     data = every_entry(X.float(), X[:, 0].float())[entry]()
-    config = hpc_fl.load_config(None, [*BASE.split(), QUIET])
+    key = {"local": "training.local", "evaluate": "evaluate.function"}[function]
+    config = hpc_fl.load_config(None, [*BASE.split(), QUIET, f"{key}=python"])
 
     def refuses(transport):
         with pytest.raises(ConfigError, match=r"batches=loader for targets \(b,\).*batches=converted"):

@@ -3,6 +3,7 @@
 import json
 import re
 
+import numpy as np
 import pytest
 import torch
 from laws.batch_runs import QUIET, points, train, weights
@@ -52,6 +53,13 @@ def test_counts_are_a_regression_although_one_site_and_the_test_set_have_only_0_
     data = hpc_fl.from_torch({"a": rows(BINARY), "b": rows(counts)}, rows(BINARY))
     result = train(tmp_path, line(), lambda _: data, ranks=ranks, parties=2)
     assert result.loss == pytest.approx(functional.mse_loss(result.model(X)[:, 0], BINARY).item(), rel=1e-5)
+
+
+def test_a_table_that_is_declared_a_regression_needs_no_loss(tmp_path):
+    table = tmp_path / "table.csv"
+    np.savetxt(table, torch.column_stack([X, BINARY]), delimiter=",", header="a,b,c,d,e,y", comments="")
+    data = {"name": "files", "train": str(table), "target": "y", "task": "regression"}
+    assert train(tmp_path / "run", line(), lambda _: None, data=data).accuracy is None
 
 
 def test_sites_with_local_data_go_by_the_shared_test_set(tmp_path):

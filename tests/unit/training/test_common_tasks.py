@@ -133,7 +133,7 @@ def ranking(outputs, targets):
         ),
         (COLUMN, squared, "samples", "loop", "gets targets of shape (b, 1)"),
         (COLUMN, first_column, "samples", "loop", "gets targets of shape (b, 1), because with (b,) it fails"),
-        (COLUMN, last_axis, "arrays", "loop", "different values for targets (b,) and (b, 1)"),
+        (COLUMN, last_axis, "arrays", "loop", "gets targets of shape (b, 1), because with (b,) it compares"),
     ],
 )
 def test_a_loss_gets_the_shape_of_targets_that_it_was_written_for(

@@ -103,7 +103,9 @@ def require_supported_batches(
 
     # Each need that is not met, with the chosen options that have it.
     unmet = {
-        "a model that does not compute its own loss": [] if call.plain else options_needing_tensors(config),
+        "a model that does not compute its own loss (if its labels are optional, name training.loss)": (
+            [] if call.plain else options_needing_tensors(config)
+        ),
         "inputs that are one tensor of a fixed shape": [] if stacks else distilling,
         "logits with the classes last, such as logits.movedim(1, -1)": distilling if classes_first else [],
         "logits, and no final softmax": [*combining, *balancing] if ends_in_softmax else [],

@@ -142,7 +142,8 @@ def _has_later_prediction(trial: TrialResult, loss: Loss, classes: int | None) -
         return any(one_output_each(outputs, labels) for outputs in trial.head_outputs)
     if any(scored_classes(outputs) >= (classes or 2) for outputs in trial.head_outputs):
         return True
-    return scored_classes(trial.outputs) != classes and classes in map(scored_classes, trial.other_outputs)
+    later_fits = any(scored_classes(outputs) == classes for outputs in trial.other_outputs)
+    return later_fits and scored_classes(trial.outputs) != classes
 
 
 def _probability_faults(config: Config, trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:

@@ -43,8 +43,10 @@ def binary_target_faults(
 
     If nothing about the training samples may be sent or revealed, only the shared test set counts.
     """
-    is_table = parties.recipe is not None or parties.linked is not None  # A table's task says what it holds.
-    if config.training.loss != "auto" or loss is not LOSSES["mse"] or is_table:
+    is_declared = getattr(config.data, "task", None) == "regression"
+    if config.training.loss != "auto" or loss is not LOSSES["mse"] or is_declared:
+        return
+    if parties.recipe is not None or parties.linked is not None:  # The table's task says what it holds.
         return
     if has_coded_labels(parties.dataset.train):
         return
