@@ -16,6 +16,7 @@ NOISE_WITHOUT_GUARANTEE: Final = "noise_without_guarantee"
 ROUNDED_DATA: Final = "rounded_data"
 SCALED_GROUP_RATES: Final = "scaled_group_rates"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
+UNAPPLIED_MASKS: Final = "unapplied_node_masks"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
 SHARED_ATTRIBUTES: Final = "shared_attributes"
 FIRST_CALL: Final = "initialisation_at_first_call"
@@ -25,6 +26,7 @@ UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
     TWO_SITES: "Secure aggregation runs with fewer than three sites, so each can compute the other's update.",
+    UNAPPLIED_MASKS: "The run trains on all labelled nodes and scores them, whatever a graph's masks say.",
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
     ROUNDED_DATA: "Rounding to float32 erases differences within a column of float64 inputs or targets.",
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",

@@ -18,7 +18,7 @@ from hpc_fl.errors import ConfigError
 _WORDS_FOR_FALSE: Final = frozenset(("false", "f", "no", "n", "off", "0", "none", "null"))
 
 
-def require_one_reading(config: Config) -> None:
+def require_clear_settings(config: Config) -> None:
     """Raise ConfigError if a new run would have to guess what a setting means."""
     problems = [
         *_text_for_torch(config.training),

@@ -31,7 +31,6 @@ from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
-from hpc_fl.engine.assemble.models.graphs import mask_warnings
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
@@ -96,8 +95,6 @@ def module_for_parties(
     else:
         built = kept.get((device, parties.dataset.classes), build)
 
-    if built.has_node_masks:
-        built = replace(built, warnings=(*built.warnings, *mask_warnings(asked, built.trial.call, parties)))
     if built.initialised and FIRST_CALL not in (*asked.accept, *before.accepted):
         raise ModelError(
             f"the model initialises {few(built.initialised)} at its first call. Each new party would reset "

@@ -10,7 +10,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.config import make_config
-from hpc_fl.config.ambiguous import require_one_reading
+from hpc_fl.config.ambiguous import require_clear_settings
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.optim import OptimizerSpec
 
@@ -42,11 +42,11 @@ def own(**args):
 )
 def test_false_as_text_is_refused(settings, key):
     with pytest.raises(ConfigError, match=f"{key}: got .* without quotes"):
-        require_one_reading(make_config(settings))
+        require_clear_settings(make_config(settings))
 
 
 def test_a_function_that_expects_text_gets_it():
-    require_one_reading(make_config({"model": own(bias=False, tag="false", kind="false", plain="none")}))
+    require_clear_settings(make_config({"model": own(bias=False, tag="false", kind="false", plain="none")}))
 
 
 def test_a_stored_run_keeps_its_reading(tmp_path, monkeypatch):
@@ -54,7 +54,7 @@ def test_a_stored_run_keeps_its_reading(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="without quotes"):
         hpc_fl.train(make_config(settings), run_dir=tmp_path)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("hpc_fl.engine.assemble.context.require_one_reading", lambda _: None)
+        earlier_release.setattr("hpc_fl.engine.assemble.context.require_clear_settings", lambda _: None)
         hpc_fl.train(make_config(settings), run_dir=tmp_path)
     resumed = hpc_fl.train(make_config(settings | {"rounds": 2}), run_dir=tmp_path, resume=True)
     assert resumed.model.bias is not None
@@ -63,7 +63,7 @@ def test_a_stored_run_keeps_its_reading(tmp_path, monkeypatch):
 def test_a_rate_that_torchs_cycle_would_ignore_is_refused():
     def check(rate, **settings):
         training = {"optimizer_groups": {"bias": {"lr": rate}}, "schedule": CYCLE}
-        require_one_reading(make_config({"training": training, **settings}))
+        require_clear_settings(make_config({"training": training, **settings}))
 
     with pytest.raises(ConfigError, match=r"which is 0.1.*accept=\[scaled_group_rates\]"):
         check(0.01)

@@ -55,6 +55,11 @@ class ResumeInfo:
 
     Both decide the frozen tensors, by which a resumed run recognises its model.
     """
+    guessed_loss: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases chose a loss where the model or the targets had two readings.
+
+    They ignored a loss for optional labels and a final softmax, and one site decided on soft labels.
+    """
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()

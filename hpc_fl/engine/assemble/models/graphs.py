@@ -1,4 +1,4 @@
-"""Warns of node masks that a graph model's data have, and that the run does not apply."""
+"""Finds node masks that a graph model's data have, and that the run does not apply."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.config import Config
+from hpc_fl.config.accept import UNAPPLIED_MASKS, how_to_accept
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
@@ -18,8 +19,8 @@ def has_node_masks(batch: Batch) -> bool:
     return _node_mask(batch, "train_mask") is not None
 
 
-def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator[str]:
-    """Yield a warning if the run trains on a graph's held-out nodes, or scores its training nodes."""
+def mask_faults(config: Config, call: ModelCall, parties: Parties) -> Iterator[str]:
+    """Yield a refusal if the run trains on a graph's held-out nodes, or scores its training nodes."""
     example = parties.store.example(1)
     if example is None or (trained := _node_mask(example, "train_mask")) is None:
         return
@@ -36,10 +37,10 @@ def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator
             faults.append("scores training nodes")
     if faults:
         yield (
-            f"warning: train_mask and test_mask are not applied, so the run {' and '.join(faults)}. Set "
+            f"train_mask and test_mask are not applied, so the run {' and '.join(faults)}. Set "
             f"y = y.where(train_mask, {IGNORED}) in the training graphs, and y = y.where(test_mask, "
             f"{IGNORED}) in copies of them for the test. For other targets than classes, let forward return "
-            "{'loss': masked_loss}."
+            f"{{'loss': masked_loss}}. {how_to_accept(UNAPPLIED_MASKS, config.accept)}"
         )
 
 
