@@ -128,7 +128,7 @@ def data(
     from hpc_fl.data import Dataset, as_dataset, as_local, notes_of, partition
     from hpc_fl.data.splits import label_distribution
     from hpc_fl.engine import assemble
-    from hpc_fl.engine.assemble.parts import read_divided
+    from hpc_fl.engine.assemble.data.party_data import read_divided
 
     config = load(settings)
     if output is not None:

@@ -127,7 +127,8 @@ class Files(DataSection):
     Attributes:
         train: The training files. Under ``local``, a rank without any coordinates and hosts no party.
         prepare: With ``auto``, the sites jointly encode text, dates and missing values, and scale the
-            features. None does so if a table has non-numeric cells.
+            features. None does so if a table has non-numeric cells, and only scales a table of numbers,
+            for a built-in model.
         least: A site reveals a category only if at least this many of its people have it.
         id: The column by which sites with different columns align their rows.
         classes: The number of classes of a numeric table.

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from hpc_fl.config.data import DIVISION, unset_division, with_private_partition
+from hpc_fl.config.data import DIVISION, Files, Npz, unset_division, with_private_partition
 from hpc_fl.config.hints import key_hint, value_hint
 from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
@@ -141,7 +141,7 @@ def dump_config(config: Config) -> str:
 def dump_settings(config: Config) -> str:
     """Serialise a configuration for a later job, without the defaults that it may replace or warn of."""
     # The user's own data may decide the partition and the number of parties, unless those are written out.
-    open_keys = unset_division(config) if isinstance(config.data, Custom) else ()
+    open_keys = unset_division(config) if isinstance(config.data, Custom | Files | Npz) else ()
     tree = config.model_dump(mode="json", exclude=set(open_keys))
     # A learning rate that is written out would count as the user's choice, and silence the warning.
     for key in surprising_rates(config):

@@ -51,6 +51,10 @@ class Preprocessing(Protocol):
         """The target columns."""
 
     @property
+    def plain(self) -> bool:
+        """Whether the tables hold only numbers, and the user has asked for no preprocessing."""
+
+    @property
     def remarks(self) -> tuple[str, ...]:
         """Notes on dropped columns and on the classes."""
 
@@ -128,6 +132,10 @@ class LocalData:
         provenance: The data-dependent steps that produced the samples.
         loading: How batches are read, if the samples are read on demand.
         named: Set if no partition applies to the parties. ``parties`` is then empty until they are opened.
+        files: The number of files that the parties are read from, one each, or 0 for other data.
+        plain: Set for tables of numbers that the run may still standardise (see
+            :class:`~hpc_fl.tables.preprocessing.plain.PlainTables`).
+        repeated_identifier: The refusal of a new run, if a split by row would divide a person's rows.
     """
 
     name: str
@@ -141,6 +149,9 @@ class LocalData:
     provenance: Provenance = AS_GIVEN
     loading: LoaderOptions = DEFAULT_LOADING
     named: NamedParties | None = field(default=None, compare=False)
+    files: int = 0
+    plain: Any = field(default=None, compare=False, repr=False)
+    repeated_identifier: str = ""
 
 
 def with_parties_loaded(local_data: LocalData) -> LocalData:
@@ -284,8 +295,9 @@ def label_offset_warnings(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...
         A tuple with one warning, or an empty tuple.
     """
     top = max((classes[-1] for classes in labels.values() if classes), default=0)
-    from_0 = [name for name, classes in labels.items() if [*classes] == [*range(top)]]
-    from_1 = [name for name, classes in labels.items() if [*classes] == [*range(1, top + 1)]]
+    all_but_one = {name: classes for name, classes in labels.items() if len(classes) == top > 0}
+    from_0 = [name for name, classes in all_but_one.items() if classes[-1] < top]
+    from_1 = [name for name, classes in all_but_one.items() if classes[0] > 0]
     # A party that has both 0 and the top label shows that these really are different classes.
     if top < 2 or not from_0 or not from_1 or any({0, top} <= {*classes} for classes in labels.values()):
         return ()

@@ -283,12 +283,12 @@ def stratified_split(labels: Int64Array, holdout: int) -> tuple[Int64Array, Int6
     if not 0 < holdout < len(labels):
         raise DataError(f"holdout={holdout} of {len(labels)} samples: use 1..{len(labels) - 1}")
     rng = np.random.default_rng(0)
-    counts = np.bincount(labels)
+    classes, counts = np.unique(labels, return_counts=True)
     wanted = apportion(counts.astype(np.float64), holdout)
     test = np.concatenate(
         [
             rng.permutation(np.flatnonzero(labels == label))[:count]
-            for label, count in enumerate(wanted.tolist())
+            for label, count in zip(classes.tolist(), wanted.tolist(), strict=True)
         ]
     )
     held = np.zeros(len(labels), bool)

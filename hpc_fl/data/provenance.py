@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 
@@ -20,12 +20,14 @@ class Provenance:
             per-sample bound, but not a bound on a party's whole table.
         split_by_content: A row's own features decide whether it is held out. Adding or removing a row then
             moves no other row, but replacing one can change the number of training samples.
+        class_advice: How to declare the number of classes, if it was read off the labels.
     """
 
     public: bool = False
     across_parties: tuple[str, ...] = ()
     within_party: tuple[str, ...] = ()
     split_by_content: bool = False
+    class_advice: str = field(default="", compare=False)
 
     @classmethod
     def combined(cls, parts: Iterable[Provenance]) -> Provenance:
@@ -36,6 +38,7 @@ class Provenance:
             across_parties=tuple(dict.fromkeys(step for part in parts for step in part.across_parties)),
             within_party=tuple(dict.fromkeys(step for part in parts for step in part.within_party)),
             split_by_content=any(part.split_by_content for part in parts),
+            class_advice=max((part.class_advice for part in parts), default=""),
         )
 
 
@@ -58,5 +61,5 @@ def of_inferred_classes(classes: int, in_test_set: int, advice: str) -> Provenan
         advice: How to declare the number.
     """
     if classes <= max(2, in_test_set):
-        return AS_GIVEN
-    return Provenance(across_parties=(f"{INFERRED_CLASSES} ({advice})",))
+        return Provenance(class_advice=advice)
+    return Provenance(across_parties=(f"{INFERRED_CLASSES} ({advice})",), class_advice=advice)

@@ -363,6 +363,7 @@ class Dataset:
         as_in_format_8: Reads the data as runs of format 8 did, if those had other samples.
         groups_name_parties: Whether a party that is one whole group takes that group's name.
         held_out_files: The files that were given for training, and that are held out whole for testing.
+        test_overlap: Says how the held-out samples overlap the training samples, and what to do, if they do.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -382,6 +383,7 @@ class Dataset:
     as_in_format_8: "Callable[[], Dataset] | None" = field(default=None, compare=False, repr=False)
     groups_name_parties: bool = field(default=False, compare=False, repr=False)
     held_out_files: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    test_overlap: str = field(default="", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)
@@ -405,6 +407,11 @@ def target_labels(source: Source) -> Int64Array | None:
     if label_refusal(source) is not None:
         return None
     return None if isinstance(source, BatchSource) and not source.labels_are_targets else source.labels
+
+
+def are_sparse(largest: int, distinct: int) -> bool:
+    """Return whether labels fill less than a tenth of their range from 0, as codes do and indices do not."""
+    return largest >= 10 * distinct
 
 
 def label_refusal(source: Source) -> str | None:

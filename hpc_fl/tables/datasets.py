@@ -23,7 +23,7 @@ __all__ = ["files", "matching_files", "npz", "unlabelled"]
 _HOLDOUT: Final = 0.2
 _SCALED_FOR_IDENTIFIER: Final = (
     "warning: excluding an identifier or a row counter switches on data.prepare=auto, which standardises the "
-    "other columns. To use their numbers as they are, name the column in data.exclude"
+    "other columns. To give your own model their numbers as they are, name the column in data.exclude"
 )
 _ONLINE_NEEDS_NUMBERS: Final = (
     "data.online excludes a fitted preprocessing (data.prepare=auto), so either the table holds only "
@@ -61,6 +61,7 @@ def files(
     columns: Sequence[str] = (),
     encoding: str | None = None,
     began: FirstReading | None = None,
+    splits_again: bool = False,
 ) -> LocalData:
     """Make a party of each file that matches ``train``, named after the file.
 
@@ -77,7 +78,8 @@ def files(
         prepare: "auto" has all sites fit a preprocessing for text, dates and missing values together (see
             :mod:`hpc_fl.tables.preprocessing.prepare`). None does so only where a table holds more than
             numbers, has a column that is named like the identifier that it seems to be, or there are several
-            targets. "none" uses the numbers as they are.
+            targets. A run then scales other tables for a built-in model, and numbers their class codes.
+            "none" uses the numbers as they are.
         least: The number of a site's people who must have a category before other sites learn of it.
         id: The column by which sites with different columns match their rows (see
             :class:`hpc_fl.tables.vertical_table.VerticalTable`).
@@ -95,6 +97,7 @@ def files(
         columns: The column names of files without a header.
         encoding: The encoding of the text files that are not UTF-8, such as "cp1252" or "utf-16".
         began: For a resumed run, how it read the files at first.
+        splits_again: Whether the run also holds out some of each party's training rows.
 
     Returns:
         The parties' samples, with notes on what was assumed to read them.
@@ -132,12 +135,13 @@ def files(
     default_share = 0.0 if test_paths else _HOLDOUT
     share = default_share if holdout is None else holdout
     legacy = began is not None and began.legacy
-    site_files = SiteFiles(train_paths, test_paths, site, share, split, grows, subject, legacy)
+    site_files = SiteFiles(train_paths, test_paths, site, share, split, grows, subject, legacy, splits_again)
     reader = FileReader(site_files, targets, features, task, decimal, rules, least, began)
     if recipe is not None:
-        return reader.declared(recipe)
+        return replace(reader.declared(recipe), files=len(train_paths))
     _check_combination(reader, prepare, id, classes)
-    return _as_numbers_or_unprepared(reader, prepare, classes) if id is None else _aligned_by(id, reader)
+    data = _as_numbers_or_unprepared(reader, prepare, classes) if id is None else _aligned_by(id, reader)
+    return replace(data, files=len(train_paths))
 
 
 def _without_subject(features: Sequence[str], targets: Sequence[str], subject: str | None) -> Sequence[str]:
@@ -192,17 +196,17 @@ def _aligned_by(id_: str, reader: FileReader) -> LocalData:
 
 def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: int | None) -> LocalData:
     """Return the tables' numbers as they are, or else data that wait for a fitted preprocessing."""
+    fitted_before = reader.began is not None and reader.began.recipe is not None
 
     @cache
     def unprepared() -> RawSiteTables:
-        if classes is not None:
+        if classes is not None and not fitted_before:
             raise DataError("data.classes is for tables of numbers, and another site's table holds more")
         return reader.unprepared()
 
     # ``waiting`` is data without parties, whose tables are read once the sites fit their preprocessing.
     site_files = reader.files
     waiting = LocalData(site_files.name, unprepared=unprepared, waits=True)
-    fitted_before = reader.began is not None and reader.began.recipe is not None
     required = prepare == "auto" or reader.rules.needs_preprocessing or fitted_before
     if (required and not site_files.grows) or len(reader.targets) > 1:
         return waiting
@@ -229,4 +233,4 @@ def _as_numbers_or_unprepared(reader: FileReader, prepare: str | None, classes: 
     if prepare == "auto":
         data = replace(data, notes=(*data.notes, _ONLINE_IS_UNSCALED))
     # Another site may need a preprocessing, for which this site must then read its tables again.
-    return data if prepare == "none" else replace(data, unprepared=unprepared)
+    return replace(data, plain=None) if prepare == "none" else replace(data, unprepared=unprepared)

@@ -17,13 +17,14 @@ from hpc_fl.data.arrays import from_arrays
 from hpc_fl.data.local import FirstReading, LocalData, check_columns
 from hpc_fl.data.provenance import Provenance, of_inferred_classes
 from hpc_fl.data.source import Dataset, label_refusal
-from hpc_fl.errors import DataError, few
+from hpc_fl.errors import DataError
 from hpc_fl.tables.array_files import read_npz
 from hpc_fl.tables.checks.identifier_names import name_hint
 from hpc_fl.tables.checks.screening import Screened, Screening, without_columns
 from hpc_fl.tables.checks.site_comparison import numeric_warnings
 from hpc_fl.tables.preprocessing.column_rules import ColumnRules
 from hpc_fl.tables.preprocessing.declared import read_declared
+from hpc_fl.tables.preprocessing.plain import PlainTables, scale_warning
 from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task, as_preprocessor
 from hpc_fl.tables.readers import RawTable, Table
@@ -32,7 +33,7 @@ from hpc_fl.tables.readers.raw import KnownType, RawColumn
 from hpc_fl.tables.site_files import SiteFiles
 
 _LARGE_RMS: Final = 10.0
-"""The root mean square of a feature above which a warning recommends scaling."""
+"""The root mean square of a feature above which it counts as far from 0."""
 _FIRST_COLUMNS: Final = 3
 _PROBED_COLUMNS: Final = 8
 """Of the columns that are not features, this many are examined for repeated people: those that are named
@@ -60,8 +61,9 @@ class FileReader:
             sources[path], ids = read_declared(path, recipe, self.decimal, self.files.subject)
             if ids is not None:
                 screened[path] = Screening().screen((), (), ids)
-            else:  # Rows without a target are gone, so only the warnings apply.
-                screened[path] = replace(self._screen(path, (), None, None, Screening()), people=None)
+            else:  # Rows without a target are gone, so only the warnings and the refusal apply.
+                screening = Screening(categorical=[feature.name for feature in recipe.features])
+                screened[path] = replace(self._screen(path, (), None, None, screening), people=None)
         data = self.files.parties(sources, screened, recipe.columns)
         notes = tuple(self.files.notes({}, screened))
         return replace(data, classes=recipe.classes, recipe=recipe, notes=notes)
@@ -99,6 +101,7 @@ class FileReader:
             },
             shared_people=[screened[path].people for path in files.shared],
             subject=files.subject,
+            repeated_identifier=files.repeated_identifier(screened),
         )
 
     def numbers(self, classes: int | None) -> tuple[LocalData, bool]:
@@ -119,25 +122,36 @@ class FileReader:
             data.provenance,
             *(_inference_provenance(tables[path], self.decimal) for path in files.party_files),
         ]
+        labels: list[int] = []
         if classes is None and (classes := max(dataset.classes or 0 for dataset in datasets.values())):
             in_test_set = max((datasets[path].classes or 0 for path in files.shared), default=0)
             steps.append(of_inferred_classes(classes, in_test_set, "set data.classes"))
+            labels = np.unique(np.concatenate([table.y for table in tables.values()])).astype(int).tolist()
 
         arrays = {files.party_names[path]: (tables[path].x, tables[path].y) for path in files.party_files}
+        large = _far_from_zero(tables.values())
         notes = (
             *files.notes({path: table.remarks for path, table in tables.items()}, screened),
-            *_scale_warnings(tables.values()),
+            *([scale_warning(large)] if large else ()),
             *(numeric_warnings(columns, arrays, self.targets[0]) if columns else ()),
         )
         data = replace(data, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
+        if columns:
+            data = replace(data, plain=PlainTables(self._read_for, self.targets[0], labels, large))
         return data, any(screened[path].avoidable for path in files.party_files)
+
+    def _read_for(self, recipe: Preprocessor) -> RawSiteTables:
+        return replace(self, began=FirstReading(recipe)).unprepared()
 
     def _open(self, path: Path, recipe: Preprocessor | None) -> RawTable:
         """Read a table, with the types of columns that a stored preprocessing expects."""
         subject = self.files.subject
         legacy = self.files.legacy
+        known = None
+        if recipe is not None and recipe.plain:
+            known = dict.fromkeys([*recipe.columns, *self.targets], KnownType("number"))
         table = self.rules.open(
-            path, self.targets, self.features, self.decimal, id_column=subject, legacy=legacy
+            path, self.targets, self.features, self.decimal, known, id_column=subject, legacy=legacy
         )
         table = table.with_numbers(table.target_names) if self.task == "regression" else table
         return recipe.as_fitted(table) if recipe else table
@@ -197,6 +211,7 @@ class FileReader:
         ``targets`` is None if the caller has no raw columns. ``ids`` is the subject's column, and ``names``
         are the names of all columns of the file, which are read if they are not given.
         """
+        screening = replace(screening, exclude=self.rules.exclude)
         may_have_unused = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
         if ids is not None or not may_have_unused:
             return screening.screen(columns, targets or (), ids)
@@ -257,8 +272,8 @@ def _unlabelled_remarks(table: RawTable) -> Iterator[str]:
         yield f"{names}: {unlabelled_rows} rows without a value are left out"
 
 
-def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:
-    """Yield a warning about features so large that usual learning rates fail."""
+def _far_from_zero(tables: Iterable[Table]) -> list[str]:
+    """Return the quoted names of the features so large that usual learning rates fail."""
     large = dict.fromkeys(
         repr(name)
         for table in tables
@@ -266,8 +281,4 @@ def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:
         for name, squares in zip(table.columns, np.einsum("ij,ij->j", table.x, table.x), strict=True)
         if squares > _LARGE_RMS**2 * len(table.x)
     )
-    if large:
-        yield (
-            f"warning: {few([*large], 4)}: values far from 0, with which training may fail: "
-            "data.prepare=auto scales each column alike at every site"
-        )
+    return [*large]

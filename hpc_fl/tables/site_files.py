@@ -36,6 +36,7 @@ class SiteFiles:
         grows: Rows may be added later, and no row may then move between training and test samples.
         subject: The column that identifies a person, whose rows stay on one side of the split.
         legacy: Name parties as the releases up to run format 3 did.
+        splits_again: Whether the run also holds out some of each party's training rows.
     """
 
     party_files: Sequence[Path]
@@ -46,6 +47,7 @@ class SiteFiles:
     grows: bool
     subject: str | None
     legacy: bool
+    splits_again: bool = False
 
     @property
     def paths(self) -> list[Path]:
@@ -99,7 +101,14 @@ class SiteFiles:
         by_position = self.split == "stratified" and not has_labels and not self.grows
         provenance = PROVENANCE[self.split] if self.share and not by_position else AS_GIVEN
         test = ConcatSource(shared) if shared else None
-        return LocalData(self.name, parties, test=test, provenance=provenance)
+        refusal = self.repeated_identifier(screened)
+        return LocalData(self.name, parties, test=test, provenance=provenance, repeated_identifier=refusal)
+
+    def repeated_identifier(self, screened: Mapping[Path, Screened]) -> str:
+        """Return the refusal of the first table that has a repeated identifier and is split by row, or ""."""
+        if not self.share and not self.splits_again:
+            return ""
+        return next((f"{path}: {why}" for path in self.party_files if (why := screened[path].refusal)), "")
 
     def _sides(self, sources: Mapping[Path, Source], screened: Mapping[Path, Screened]) -> list[Sides]:
         """Return each party's (training rows, held-out rows), split by person if there is a subject."""

@@ -67,6 +67,7 @@ class VerticalTable:
         names: The names of all columns in the file.
         subjects: The column that identifies a person, if the file has it. Several rows may share a person.
         screening: Decides what becomes of identifiers and row counters among the features.
+        by_person: Whether a subject is declared, by which the label owner then splits the rows.
     """
 
     name: str
@@ -82,6 +83,7 @@ class VerticalTable:
     names: tuple[str, ...] = ()
     subjects: RawColumn | None = None
     screening: Screening = field(default_factory=Screening)
+    by_person: bool = False
 
     @classmethod
     def read(
@@ -151,7 +153,16 @@ class VerticalTable:
             table.names,
             None if subjects is None else subjects.rows(kept),
             Screening(features, rules.categorical),
+            by_person=subject is not None,
         )
+
+    @property
+    def repeated_identifier(self) -> str:
+        """See :class:`LocalData`."""
+        if self.by_person:
+            return ""
+        refusal = self.screening.screen(self.features, [self._task_and_target[1]], None).refusal
+        return refusal and f"{self.name}: {refusal}"
 
     def training_people(self) -> int:
         """Return the number of people in the table, which bounds those who are trained on."""

@@ -4,9 +4,11 @@ pip install transformers datasets
 mpirun -n 2 python docs/examples/recipes/text_classes.py samples/tickets.csv
 """
 
+import sys
+
 import common
 import torch
-from datasets import Dataset
+from datasets import Dataset, Features, Value
 from sklearn.metrics import f1_score
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, DataCollatorWithPadding
 
@@ -24,7 +26,11 @@ SETTINGS = {
 
 arguments = common.make_parser(__doc__, "distilbert/distilbert-base-uncased").parse_args()
 tokenizer = AutoTokenizer.from_pretrained(arguments.model)
-rows = Dataset.from_csv(str(arguments.data)).select_columns(["text", "label", "site"])
+# Every cell stays text, so that 01 and 1 are two sites, and NA and None are names.
+columns = Features({name: Value("string") for name in ("text", "label", "site")})
+rows = Dataset.from_csv(str(arguments.data), features=columns, usecols=list(columns), keep_default_na=False)
+if "" in rows["label"] or "" in rows["site"]:
+    sys.exit(f"{arguments.data}: a row lacks its label or its site. Fill them in, or remove the row.")
 rows = rows.class_encode_column("label")
 rows = rows.map(lambda batch: tokenizer(batch["text"], truncation=True), batched=True, remove_columns="text")
 split = rows.train_test_split(test_size=0.2, seed=0)

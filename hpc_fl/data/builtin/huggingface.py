@@ -4,6 +4,7 @@ In next-character data each row is a window of a text, and consecutive windows o
 then leak training text into the test set, so such data are tested on the end of each text instead.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -36,6 +37,10 @@ _COMPARED_TOKENS: Final = 1 << 22
 _SHUFFLED: Final = (
     "warning: the rows are shuffled windows of text, so the held-out windows overlap the training text, and "
     "the scores are too good. Keep the rows in the order of the text, or add a split named test."
+)
+_WINDOWS_OF_SERIES: Final = (
+    "warning: the rows are overlapping windows of a series, so the held-out windows overlap the training "
+    "windows, and the scores are too good. Add a split named test, from a later part of the series."
 )
 _RANDOM_WINDOWS: Final = (
     "warning: the run keeps its random test windows, which overlap the training text. Start a new run."
@@ -108,6 +113,10 @@ def _load(
 
     notes = stored["notes"].tolist()
     train_size = int(stored["trained"])
+    is_split_by_row = not stored["by_ends"] and len(splits) == 1
+    if is_split_by_row and _SHUFFLED not in notes and _are_windows(x[: min(train_size, _CHUNK)]):
+        notes.append(_WINDOWS_OF_SERIES)
+    overlap = next((note for note in notes if note in (_SHUFFLED, _WINDOWS_OF_SERIES)), "")
     if x.dtype == np.int64:
         notes.append(
             f"the integers in {columns['input']!r} are tokens; if they are features, cast them to floats"
@@ -130,6 +139,7 @@ def _load(
         provenance=Provenance(across_parties=tuple(stored["steps"].tolist())),
         group_names=tuple(map(str, stored["names"])),
         as_in_format_8=with_random_rows if stored["by_ends"] else None,
+        test_overlap=overlap.removeprefix("warning: "),
     )
 
 
@@ -204,6 +214,16 @@ def _gap(spans: list[str]) -> int | None:
         return None
     # A span is a window and its label. The k-th next window overlaps if k * stride <= window length - 1.
     return (len(spans[0]) - 2) // stride
+
+
+def _are_windows(x: Array) -> bool:
+    """Return whether most rows of numbers, (n, steps, ...), continue the row before them."""
+    if x.dtype == np.uint8 or x.size > sys.maxunicode:  # These are images, or too many to be characters.
+        return False
+    codes = np.unique(x, return_inverse=True)[1].reshape(len(x), -1)
+    spans = ["".join(map(chr, row)) for row in codes.tolist()]
+    # Rows that overlap by chance also do so in the reverse order.
+    return _gap(spans) is not None and _gap(spans[::-1]) is None
 
 
 def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:

@@ -37,6 +37,11 @@ def resolve(dataset: Any, given: Any, argument: str, name: str) -> Array:
     """Return the values (n,) that an argument of ``from_torch`` names or holds, or raise DataError."""
     require_unmasked(given, f"{name}: {argument}")
     values = find_column(dataset, given) if isinstance(given, str) else _per_sample(given, len(dataset))
+    if values is None and isinstance(given, str) and _has_missing_values(dataset, given):
+        raise DataError(
+            f"{name}: {argument}={given!r} has missing values (None). Fill them in, or remove those samples. "
+            "If names such as NA or None were in a CSV file, read it with keep_default_na=False."
+        )
     if values is None and isinstance(given, str):
         columns = f" Its columns are {few(dataset.column_names)}." if hasattr(dataset, "column_names") else ""
         raise DataError(
@@ -50,6 +55,18 @@ def resolve(dataset: Any, given: Any, argument: str, name: str) -> Array:
     if values.dtype.kind == "f" and (values != np.floor(values)).any():
         raise DataError(f"{name}: {argument} holds fractions or missing values. Give integers or text.")
     return values.astype(np.int64) if values.dtype.kind == "f" else values
+
+
+def _has_missing_values(dataset: Any, column: str) -> bool:
+    """Return whether the named column, attribute or dictionary key exists, and is None for some sample."""
+    if isinstance(dataset, Subset):
+        return _has_missing_values(dataset.dataset, column)
+    if is_a(dataset, "datasets", "Dataset"):
+        return column in dataset.column_names and dataset.data.column(column).null_count > 0
+    if isinstance(dataset, list | tuple):
+        return any(isinstance(sample, Mapping) and sample.get(column, "") is None for sample in dataset)
+    values = getattr(dataset, column, None)
+    return isinstance(values, list | tuple) and any(value is None for value in values)
 
 
 def numbered(*values: Array) -> list[Int64Array]:

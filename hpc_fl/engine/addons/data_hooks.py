@@ -23,11 +23,19 @@ class DataHooks(Protocol):
         transport: Transport,
         stores: Stores,
         before: ResumeInfo,
+        *,
+        own_model: bool,
     ) -> Parties:
         """Build the parties of a run under ``data.local``. Every rank must call this."""
 
     def preprocess_tables(
-        self, config: Config, made: Dataset | LocalData, transport: Transport, before: ResumeInfo
+        self,
+        config: Config,
+        made: Dataset | LocalData,
+        transport: Transport,
+        before: ResumeInfo,
+        *,
+        own_model: bool,
     ) -> tuple[Dataset | LocalData, Preprocessing | None]:
         """Return the preprocessed data, and their preprocessing if any. Every rank must call this."""
 

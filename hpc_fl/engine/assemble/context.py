@@ -19,6 +19,7 @@ from hpc_fl.comm.gate.kinds.control import SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.section import Custom
 from hpc_fl.config.training import ScheduleSection
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -32,6 +33,7 @@ from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
@@ -256,9 +258,14 @@ def make_context(
     # 1. Open the data, and divide them among the parties.
     device = main_device(asked, world.local_rank)
     opened = read(0)
+    own_model = model is not None or isinstance(asked.model, Custom)
+    if not before.resumed:
+        require_usable_data(asked, opened, own_model=own_model)
     if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
-    parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
+    parties = make_parties(
+        asked, opened, transport, device, placement, before, unset=unset, own_model=own_model
+    )
     try:
         if not before.resumed:
             require_guarantee(asked, parties.unbounded)
@@ -273,7 +280,14 @@ def make_context(
             parties.close()
             float64 = True
             parties = make_parties(
-                asked, with_float64_inputs(opened), transport, device, placement, before, unset=unset
+                asked,
+                with_float64_inputs(opened),
+                transport,
+                device,
+                placement,
+                before,
+                unset=unset,
+                own_model=own_model,
             )
         if not parties.private:  # The warning is computed from the samples, without noise.
             only_as_loader = parties.stores is not None and not parties.stores.converts

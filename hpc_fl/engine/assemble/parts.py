@@ -18,7 +18,6 @@ from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.data import unset_division
 from hpc_fl.config.exchange import FromFile
 from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
 from hpc_fl.config.section import Custom, Named
@@ -27,7 +26,6 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.engine.assemble.data.data_privacy import split_rule
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
 from hpc_fl.gossip.blocks import period_edges
@@ -114,6 +112,7 @@ def read_data(
         split=split_rule(config, legacy=before.legacy_split),
         numeric_answers=not before.drops_numeric_answers,
         began=began if before.resumed else None,
+        splits_again=config.evaluate.holdout is not None,
     )
     return data.function(factory.func, factory.keywords)
 
@@ -126,12 +125,6 @@ def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.A
 def make_dataset(config: Config) -> data.Dataset:
     """Return the configured data as one data set that can be partitioned over the parties."""
     return data.as_dataset(read_data(config))
-
-
-def read_divided(config: Config) -> tuple[Config, data.Dataset | data.LocalData]:
-    """Open the configured data, and return them with the division into parties that a new run would use."""
-    opened = read_data(config)
-    return with_sites_as_parties(config, opened, unset_division(config)), opened
 
 
 def make_strategy(config: Config) -> strategies.Strategy:

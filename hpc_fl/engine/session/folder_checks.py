@@ -10,12 +10,14 @@ from hpc_fl.checkpoint.pretrained import ADAPTER, CONFIG
 from hpc_fl.checkpoint.store import MODEL
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FOLDERS
+from hpc_fl.config.accept import TEST_ROWS_IN_TRAINING, how_to_accept
 from hpc_fl.core.telemetry.events import CheckpointWritten
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.assemble.data.data_privacy import split_rule
 from hpc_fl.engine.assemble.pretrained import has_adapters, is_pretrained
 from hpc_fl.engine.rundir import RunDir
-from hpc_fl.engine.session.storage import Storage
+from hpc_fl.engine.session.storage import Storage, resized_parties
 from hpc_fl.errors import ConfigError, HpcFlError
 
 
@@ -31,9 +33,33 @@ def require_no_loss(storage: Storage, context: RunContext, *, resume: bool) -> N
                 folder.require_unused(context.config, _model_files(folder, context))
         except ConfigError as error:
             problem = str(error)
+    problem = problem or _changed_split(storage, context)
     transport = declare(context.world, FOLDERS)
     if problems := all_problems(transport, problem, f"rank {transport.rank} cannot use its run folder"):
         raise ConfigError(problems)
+
+
+def _changed_split(storage: Storage, context: RunContext) -> str:
+    """Return a refusal if this rank would split files again that have changed since the checkpoint, or ""."""
+    config = context.config
+    if storage.snapshot is None or TEST_ROWS_IN_TRAINING in (*config.accept, *context.before.accepted):
+        return ""
+    options = config.data.options()
+    holdout = options.get("holdout")
+    holds_out = options.get("test") is None if holdout is None else holdout > 0
+    moves_rows = not config.data.online and split_rule(config) != "content"
+    if not (config.data.name in ("files", "text") and holds_out and moves_rows):
+        return ""
+
+    store = context.parties.store
+    resized = resized_parties(context.parties, storage.snapshot.meta.get("samples", []))
+    if not resized.intersection(store.party_ids):
+        return ""
+    return (
+        "--resume: the files of data.train have other rows than before, so the run would hold out rows that "
+        "it has trained on. Restore the files, or start a new run with data.online, which lets them grow. "
+        f"{how_to_accept(TEST_ROWS_IN_TRAINING, config.accept)}"
+    )
 
 
 def _model_files(folder: RunDir, context: RunContext) -> list[str]:

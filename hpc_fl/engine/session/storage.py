@@ -115,11 +115,17 @@ def open_record_copies(
     return copies
 
 
+def resized_parties(parties: Parties, had: Sequence[int]) -> set[int]:
+    """Return the parties that have samples now and at the checkpoint, but not equally many."""
+    if parties.linked is not None:  # A vertical run's split does not depend on the other rows.
+        return set()
+    sizes = enumerate(zip(parties.sizes.tolist(), had, strict=False))
+    return {party for party, (now, before) in sizes if now and before and now != before}
+
+
 def size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:
     """Return a warning if the parties' tables have changed size since the checkpoint."""
-    # Pairs of the present size and the earlier one, for the parties that have samples in both.
-    size_pairs = [pair for pair in zip(parties.sizes.tolist(), had, strict=False) if all(pair)]
-    if parties.linked is not None or all(now == before for now, before in size_pairs):
+    if not resized_parties(parties, had):
         return []
     return [
         "warning: tables have other rows than before, and some that are held out now may have been learned "

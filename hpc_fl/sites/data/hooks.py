@@ -43,6 +43,8 @@ def site_parties(
     transport: Transport,
     stores: Stores,
     before: ResumeInfo,
+    *,
+    own_model: bool,
 ) -> Parties:
     """Build the parties of a run under ``data.local``. Every rank must call this."""
     if config.mode is Mode.VERTICAL:
@@ -56,7 +58,7 @@ def site_parties(
         return _vertical_parties(aligned, made.name, transport, stores.device)
     if config.exchange.secure is not None and transport.size > 1 and not before.resumed:
         require_enough_sites(config, count_sites(made, transport))  # The set-up has masked sums too.
-    made, recipe = preprocess_tables(config, made, transport, before)
+    made, recipe = preprocess_tables(config, made, transport, before, own_model=own_model)
     local_data = replace(data.as_local(made), recipe=recipe)
     checks = SiteComparison(config, local_data, transport, before)
     return replace(
@@ -65,10 +67,16 @@ def site_parties(
 
 
 def preprocess_tables(
-    config: Config, made: data.Dataset | data.LocalData, transport: Transport, before: ResumeInfo
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    before: ResumeInfo,
+    *,
+    own_model: bool,
 ) -> tuple[data.Dataset | data.LocalData, Preprocessor | None]:
     """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this."""
-    return preprocess(config, made, transport, as_preprocessor(before.recipe), new_run=not before.resumed)
+    recipe = as_preprocessor(before.recipe)
+    return preprocess(config, made, transport, recipe, new_run=not before.resumed, own_model=own_model)
 
 
 def load_preprocessing(text: str) -> Preprocessor:

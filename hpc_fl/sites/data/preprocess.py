@@ -20,18 +20,22 @@ from hpc_fl.comm.gate.kinds.columns import (
     DECLARED_COLUMNS,
     PREPROCESSING_NEED,
 )
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.privacy import check_secure_cohort_size
 from hpc_fl.engine.assemble.data.data_privacy import is_private, require_guarantee, unbounded_steps
-from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.engine.assemble.data.refusals import LOSSES_OF_NUMBERS, require_dense_labels
+from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.opened import require_first_sum
 from hpc_fl.privacy.statistics import statistics_sum
+from hpc_fl.sites.data.site_checks import AnySite
 from hpc_fl.tables import Preprocessor, RawSiteTables, fit_preprocessing
 from hpc_fl.tables.checks.site_comparison import numeric_warnings
-from hpc_fl.tables.preprocessing.anonymous_union import Sites
+from hpc_fl.tables.preprocessing.anonymous_union import ONE_SITE, Sites
 from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.declared import common_declaration
+from hpc_fl.tables.preprocessing.plain import PlainFit, PlainTables
 from hpc_fl.tables.preprocessing.prepare import FITTED
 from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
 
@@ -47,6 +51,7 @@ def preprocess(
     recipe: Preprocessor | None,
     *,
     new_run: bool = False,
+    own_model: bool = False,
 ) -> tuple[Loaded, Preprocessor | None]:
     """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this.
 
@@ -56,6 +61,7 @@ def preprocess(
         transport: All ranks of the run.
         recipe: The preprocessing with which a resumed run began.
         new_run: Whether the data are read for the first time. Sites then compare their tables of numbers.
+        own_model: Whether the model is the user's, which gets the features of such tables as they are.
     """
     waits = recipe is not None or (isinstance(loaded, data.LocalData) and loaded.waits)
     declared = as_preprocessor(loaded.recipe) if isinstance(loaded, data.LocalData) else None
@@ -67,16 +73,19 @@ def preprocess(
         need = _AS_READ
 
     # All sites follow the highest need of any site. Tables of numbers are compared if all have one width.
+    compared_columns: Sequence[str] = ()
     if config.data.local:
         width = _comparable_width(loaded) if new_run and not is_private(config) else 0
         answers = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
         need = max(rank_need for rank_need, _ in answers)
         widths = [rank_width for _, rank_width in answers if rank_width is not None]
         if need == _AS_READ and len(widths) > 1 and min(widths) == max(widths) > 0:
-            loaded = _compare_numbers(config, loaded, transport, widths[0])
+            loaded, compared_columns = _compare_numbers(config, loaded, transport, widths[0])
 
     if need == _AS_READ:
-        return loaded, None
+        if not new_run or isinstance(loaded, data.Dataset):
+            return loaded, None
+        return _preprocess_plain(config, loaded, transport, compared_columns, own_model=own_model)
     if need == _TO_FIT:
         if new_run and config.data.local:  # Fitting sends exact statistics.
             require_guarantee(config, unbounded_steps(config, FITTED, None))
@@ -133,19 +142,86 @@ def _comparable_width(loaded: Loaded) -> int | None:
     return len(next(iter(loaded.parties.values())).columns)
 
 
-def _compare_numbers(config: Config, loaded: Loaded, transport: Transport, width: int) -> data.LocalData:
-    """Add warnings about tables of numbers that differ from the other sites' tables (collective)."""
+def _compare_numbers(
+    config: Config, loaded: Loaded, transport: Transport, width: int
+) -> tuple[data.LocalData, Sequence[str]]:
+    """Add warnings about tables of numbers that differ between sites, and name the features (collective)."""
     assert isinstance(loaded, data.LocalData)
     _require_safe_sums(config, transport, [*loaded.parties])
     local_columns = next((party.columns for party in loaded.parties.values()), ())
     columns_by_rank = allgather_json(declare(transport, COLUMN_NAMES), local_columns)
     # A rank without tables takes part in the sums under another rank's column names.
-    columns = next(names for names in columns_by_rank if len(names) == width)
+    columns = local_columns or next(names for names in columns_by_rank if len(names) == width)
     tables = {name: party.train.rows(np.arange(len(party.train))) for name, party in loaded.parties.items()}
-    target = config.data.options().get("target", "y")
-    name = target if isinstance(target, str) else target[0]
-    warnings = numeric_warnings(local_columns or columns, tables, name, _sites(config, transport))
-    return replace(loaded, notes=tuple(dict.fromkeys((*loaded.notes, *warnings))))
+    warnings = numeric_warnings(columns, tables, _target_name(config, loaded), _sites(config, transport))
+    return replace(loaded, notes=tuple(dict.fromkeys((*loaded.notes, *warnings)))), columns
+
+
+def _target_name(config: Config, loaded: data.LocalData) -> str:
+    target = config.data.options().get("target", "y") if loaded.plain is None else loaded.plain.target
+    return str(target if isinstance(target, str) else target[0])
+
+
+def _preprocess_plain(
+    config: Config,
+    loaded: data.LocalData,
+    transport: Transport,
+    compared_columns: Sequence[str],
+    *,
+    own_model: bool,
+) -> tuple[Loaded, Preprocessor | None]:
+    """Standardise tables of numbers for a built-in model, and number their class codes (collective).
+
+    ``compared_columns`` are the features whose sums the sites have just shared, if they have.
+    """
+    if loaded.plain is None and not compared_columns:
+        return loaded, None
+    is_alone = not config.data.local or transport.size == 1
+    if obstacle := _why_not_fitted(config, has_sums=is_alone or bool(compared_columns)):
+        if loaded.plain is not None and not own_model:
+            _require_near_zero(loaded.plain, obstacle)
+            require_dense_labels(config, loaded)
+        return loaded, None
+
+    if is_alone:
+        columns: Sequence[str] = next(iter(loaded.parties.values())).columns
+        sites = ONE_SITE
+        any_site = AnySite(solo(), secure=False)
+    else:
+        columns = compared_columns
+        sites = _sites(config, transport)
+        any_site = AnySite(transport, secure=config.exchange.secure is not None)
+    fit = PlainFit(loaded, columns, _target_name(config, loaded), sites, any_site)
+
+    loss = config.training.loss
+    recipe: Preprocessor | None = None
+    if not own_model:
+        loaded, recipe = fit.standardised(labels_are_numbers=loss in LOSSES_OF_NUMBERS)
+    elif loss in ("auto", "cross_entropy") and config.training.local is None:  # Labels are then classes.
+        loaded, recipe = fit.with_numbered_codes()
+    return loaded, recipe and replace(recipe, rules=_configured_rules(config))
+
+
+def _why_not_fitted(config: Config, *, has_sums: bool) -> str:
+    """Return why nothing may be fitted to tables of numbers unless the user asks for it, or ""."""
+    if is_private(config):
+        return "their means and standard deviations would have no noise"
+    if config.data.online:
+        return "data.online excludes a fitted preprocessing"
+    if config.strategy.options().get("shared"):
+        return "the samples of strategy.shared would not be scaled"
+    if not has_sums:
+        return "this site would have to send its column sums (data.prepare=auto at all sites allows that)"
+    return ""
+
+
+def _require_near_zero(plain: PlainTables, obstacle: str) -> None:
+    if plain.large:
+        raise DataError(
+            f"{few([*plain.large], 4)}: values far from 0, with which training may fail. The run does not "
+            f"scale them, because {obstacle}. To scale them by public bounds, declare the columns in "
+            "data.ranges and the classes in data.categories. To use them as they are, set data.prepare=none."
+        )
 
 
 def _declared_preprocessing(config: Config, loaded: Loaded, transport: Transport) -> Preprocessor:
@@ -183,8 +259,10 @@ def _preprocess_fitted(
     config: Config, loaded: Loaded, transport: Transport, recipe: Preprocessor | None
 ) -> tuple[Loaded, Preprocessor | None]:
     """Preprocess the tables by ``recipe``, or by one that all sites fit together (collective)."""
-    if isinstance(loaded, data.LocalData) and loaded.unprepared is not None:
-        tables: RawSiteTables = loaded.unprepared()
+    if isinstance(loaded, data.LocalData) and loaded.plain is not None and recipe is not None:
+        tables: RawSiteTables = loaded.plain.read(recipe)
+    elif isinstance(loaded, data.LocalData) and loaded.unprepared is not None:
+        tables = loaded.unprepared()
     elif not config.data.local:
         return loaded, None
     elif isinstance(loaded, data.Dataset) or loaded.parties:

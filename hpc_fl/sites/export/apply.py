@@ -91,7 +91,7 @@ def score(
             "export, and make its inputs as the training's were made"
         )
 
-    preprocessor = Preprocessor.loads(run.recipe.read_text())
+    preprocessor = Preprocessor.loads(run.recipe.read_text()).of_outputs()
     config = run.kept_config()
     legacy = run.facts().get("format", 3) < _READS_AS_TODAY  # A run without this key is that old.
     data_keys = config.data.options()
@@ -111,6 +111,8 @@ def score(
         for start in range(0, len(rows), rows_at_once):
             x = torch.from_numpy(preprocessor.x(raw, rows[start : start + rows_at_once]))
             outputs += [module(batch) for batch in torch.split(x, _BATCH_SIZE)]
+    if preprocessor.plain and config.training.loss == "bce":
+        outputs = [logits.sigmoid() for logits in outputs]
     predictions = to_predictions(torch.cat(outputs), preprocessor)
     is_empty_row = np.all([column.gaps for column in raw.features], 0)
     predictions.values[is_empty_row] = np.nan

@@ -37,7 +37,7 @@ def write_coefficients(run: RunDir, state: Mapping[str, Tensor], output: Path) -
             f"--format csv: {run.path} has no named coefficients, which need model=logistic on tables with "
             "data.prepare=auto or data.ranges; export the weights as safetensors"
         )
-    preprocessor = Preprocessor.loads(run.recipe.read_text())
+    preprocessor = Preprocessor.loads(run.recipe.read_text()).of_outputs()
     by_kind = {name.rpartition(".")[2]: tensor.double().numpy() for name, tensor in state.items()}
     outcomes, weights = _by_outcome(preprocessor, np.column_stack([by_kind["bias"], by_kind["weight"]]))
 

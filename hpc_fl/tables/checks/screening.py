@@ -17,7 +17,7 @@ from hpc_fl.tables.readers.names import ALL, column_key
 from hpc_fl.tables.readers.raw import RawColumn, RawTable
 
 _NAMED_FINDINGS: Final = 8
-_AS_THEY_ARE: Final = "but is a feature, because the numbers are used as they are: name it in data.exclude"
+_AS_THEY_ARE: Final = "but is a feature, because the table holds only numbers: name it in data.exclude"
 _NEARLY_ALL: Final = 0.9
 
 
@@ -30,12 +30,14 @@ class Screened:
         dropped: The keys of the columns that must not be features.
         warnings: Sentences for the site, which name columns but quote no cell.
         avoidable: Whether a confirmed finding stays a feature only because the table is not preprocessed.
+        refusal: Why the table cannot be split by row, if a repeated identifier is undeclared.
     """
 
     people: Int64Array | None = None
     dropped: frozenset[str] = frozenset()
     warnings: tuple[str, ...] = ()
     avoidable: bool = False
+    refusal: str = ""
 
 
 @dataclass(frozen=True)
@@ -47,12 +49,14 @@ class Screening:
         categorical: The columns that the user declared as categories.
         drops: Whether the sites fit a preprocessing, so that one site can exclude a column for all.
         kept: The features with which a resumed run began, which no finding changes.
+        exclude: The columns that the user excluded.
     """
 
     features: Sequence[str] = ()
     categorical: Sequence[str] = ()
     drops: bool = True
     kept: Collection[str] | None = None
+    exclude: Sequence[str] = ()
 
     def screen(
         self,
@@ -72,6 +76,7 @@ class Screening:
         categorical = {*map(column_key, self.categorical)}
         findings = find_identifiers([*columns, *unused], targets, categorical)
         used = {id(column) for column in columns}
+        undeclared = next(filter(self._is_undeclared_identifier, findings), None) if ids is None else None
 
         # Each row's person comes from the declared subject, or else from the likeliest identifier.
         warnings = []
@@ -103,7 +108,19 @@ class Screening:
             if not stays:
                 dropped.add(column_key(finding.column.name))
         warnings += [f"{few(names, _NAMED_FINDINGS)} {what}, {why}" for (what, why), names in fates.items()]
-        return Screened(people, frozenset(dropped), tuple(warnings), avoidable)
+        refusal = "" if undeclared is None else _refusal(undeclared)
+        return Screened(people, frozenset(dropped), tuple(warnings), avoidable, refusal)
+
+    def _is_undeclared_identifier(self, finding: Finding) -> bool:
+        """Return whether a column is a repeated identifier, and no setting says what else it is."""
+        if finding.role not in ("named", "repeated"):
+            return False
+        declared = [*self.exclude, *self.categorical]
+        if finding.column.kind != "text":
+            if tuple(self.features) == ALL and not finding.confirmed:
+                return False
+            declared += self.features
+        return column_key(finding.column.name) not in map(column_key, declared)
 
     def _fate(self, finding: Finding, *, no_others: bool) -> tuple[bool, str]:
         """Return whether a detected column stays a feature, and a clause that says so."""
@@ -153,6 +170,17 @@ def _besides_subject(findings: Sequence[Finding], people: Int64Array) -> list[Fi
 def _with_unknown_as_one(people: Int64Array) -> Int64Array:
     """Count all rows without a detected identifier as one person, which can only lower a count."""
     return np.where(people == UNKNOWN, 0, people)
+
+
+def _refusal(person: Finding) -> str:
+    name = person.column.name
+    feature_key = "data.categorical" if person.column.kind == "text" else "data.features"
+    return (
+        f"{name!r} seems to identify people, with {person.distinct} values in {len(person.column.values)} "
+        "rows. A split by row would train on the people whom it holds out, and the scores would be too good. "
+        f"To keep each person's rows together, set data.subject={name!r}. To split by row, name the column "
+        f"in data.exclude, or in {feature_key} if it is an ordinary feature."
+    )
 
 
 def _suggest_subject(person: Finding, rows: int) -> str:

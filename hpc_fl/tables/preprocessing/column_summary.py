@@ -85,8 +85,9 @@ class ColumnSummary:
             return cls(column.name, kinds=(), codes=declared, target=True)
 
         distinct = np.unique(present)
-        many = len(distinct) > max(_MAX_CODES, len(present) / 5)
-        if many or (column.kind == "number" and (distinct % 1).any()):
+        if are_measurements(len(distinct), len(present)) or (
+            column.kind == "number" and (distinct % 1).any()
+        ):
             raise DataError(
                 f"target {column.name!r} has {len(distinct)} different values in {len(present)} rows, "
                 "which are no classes: for numbers to estimate, set data.task=regression"
@@ -113,6 +114,11 @@ class ColumnSummary:
             f"column {self.name!r} holds {' in one table and '.join(self.kinds)} in another: make it "
             "alike at every site, declare its codes in data.missing or data.categorical, or see data.exclude"
         )
+
+
+def are_measurements(distinct: int, rows: int) -> bool:
+    """Return whether a target has too many different values to be classes."""
+    return distinct > max(_MAX_CODES, rows / 5)
 
 
 def _are_codes(distinct: np.ndarray[Any, np.dtype[np.float64]]) -> bool:

@@ -87,6 +87,7 @@ class RawSiteTables:
         people: The person of each row, for the parties whose tables show it.
         shared_people: Likewise for each table of the test set, with None where every row is a person.
         subject: The column that ``people`` come from, if the user named it. The split is then by person.
+        repeated_identifier: See :class:`LocalData`.
     """
 
     name: str
@@ -102,6 +103,7 @@ class RawSiteTables:
     people: Mapping[str, Int64Array] = field(default_factory=dict, compare=False)
     shared_people: Sequence[Int64Array | None] = field(default=(), compare=False)
     subject: str | None = None
+    repeated_identifier: str = ""
 
     def __post_init__(self) -> None:
         stratified = self.split == "stratified" and self.task == "classification"
@@ -202,9 +204,13 @@ class RawSiteTables:
     def prepared(self, recipe: Preprocessor) -> LocalData:
         """Apply the preprocessing ``recipe`` to this site's tables, and return samples and warnings."""
         recipe = recipe.for_site(self.rules)
+        if recipe.plain:  # The checks of such tables belong to their first reading.
+            return replace(self.samples(recipe), notes=(*self.notes, *recipe.remarks))
         return self._with_notes(*self._checked_samples(recipe), recipe)
 
-    def _samples(self, recipe: Preprocessor) -> LocalData:
+    def samples(self, recipe: Preprocessor) -> LocalData:
+        """Apply the preprocessing ``recipe`` to this site's tables, without any check or note."""
+
         def source(table: RawTable, rows: Any, people: Int64Array | None) -> Source | None:
             if not len(rows):
                 return None
@@ -228,7 +234,7 @@ class RawSiteTables:
 
     def _checked_samples(self, recipe: Preprocessor) -> tuple[LocalData, dict[str, list[Finding]]]:
         """Return the samples, and what each party's table shows without communication."""
-        data = self._samples(recipe)
+        data = self.samples(recipe)
         findings = {}
         for party, table in self.training_tables().items():
             train = data.parties[party].train

@@ -129,6 +129,8 @@ class Preprocessor:
         rules: How this site reads its tables, which may differ between sites.
         target_values: The declared values of the targets, if ``rules`` reduce them to two classes.
         keeps_bands: Whether classes such as "<5" and "5" differ. Earlier releases read both as 5.
+        plain: Whether it was made for tables of numbers, all of whose columns are read as such. A target
+            without categories then keeps its labels, for a loss that takes them as numbers.
     """
 
     features: tuple[Feature, ...]
@@ -140,6 +142,7 @@ class Preprocessor:
     rules: ColumnRules = field(default=NO_RULES, compare=False)
     target_values: tuple[str, ...] = field(default=(), compare=False)
     keeps_bands: bool = field(default=True, compare=False)
+    plain: bool = False
 
     @property
     def targets(self) -> tuple[Feature, ...]:
@@ -149,7 +152,11 @@ class Preprocessor:
     @property
     def classes(self) -> int | None:
         """The number of classes, or None for a regression or several targets."""
-        return len(self.target.words) if self.task == "classification" and not self.more else None
+        return len(self.target.words) if self.target.words and not self.more else None
+
+    def of_outputs(self) -> Self:
+        """Return the preprocessing that the model's outputs undo: labels that are numbers have one output."""
+        return self if self.target.words else replace(self, task="regression")
 
     @cached_property
     def columns(self) -> tuple[str, ...]:
@@ -229,7 +236,7 @@ class Preprocessor:
                     words = [text.words[int(code)] for code in dict.fromkeys(text.values[unknown].tolist())]
                     unknown_text = f"categories that the model does not know: {few(words)}"
                     yield f"warning: {feature.name!r}: {unknown.sum()} rows have {unknown_text}"
-            else:
+            elif feature.count or not self.plain:  # Otherwise no mean was fitted.
                 values = np.sort(column.values[filled])
                 median = (values[len(values) // 2] + values[(len(values) - 1) // 2]) / 2
                 if abs(median - feature.mean) > _OUTLIER_STDS * feature.deviation:
@@ -255,6 +262,8 @@ class Preprocessor:
     def _encode_target(self, target: Feature, raw: RawColumn) -> Array:
         if self.task == "regression":
             return target.of(raw)[:, 0]
+        if not target.words:
+            return raw.values.astype(np.int64)
         if self.has_positive:
             return self.rules.outcome(raw).values.astype(np.int64)
         codes: Array = target.codes(raw).astype(np.int64)
@@ -269,7 +278,7 @@ class Preprocessor:
         more = [vars(target) for target in self.more]
         tree = {"features": features, "target": vars(self.target), "task": self.task, "remarks": self.remarks}
         rest = {"more": more, "declared": self.declared, "rules": self.rules.as_options()}
-        return json.dumps({**tree, **rest, "keeps_bands": self.keeps_bands}, indent=2)
+        return json.dumps({**tree, **rest, "keeps_bands": self.keeps_bands, "plain": self.plain}, indent=2)
 
     @classmethod
     def loads(cls, text: str) -> Self:
@@ -281,8 +290,8 @@ class Preprocessor:
         declared = tree.get("declared", False)
         rules = ColumnRules.from_options(tree.get("rules", {}))
         remarks = tuple(tree["remarks"])
-        keeps_bands = tree.get("keeps_bands", False)
-        return cls(features, target, tree["task"], remarks, more, declared, rules, keeps_bands=keeps_bands)
+        flags = {name: tree.get(name, False) for name in ("keeps_bands", "plain")}
+        return cls(features, target, tree["task"], remarks, more, declared, rules, **flags)
 
 
 def _feature_from_json(tree: dict[str, Any]) -> Feature:

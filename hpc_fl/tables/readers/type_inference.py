@@ -122,7 +122,8 @@ class UntypedColumn:
         if not present:
             return RawColumn(self.name, "number", np.full(len(self.places), np.nan))
         numbers, remarks, warning = self._parse_numbers(present)
-        if remarks[0].endswith(" as 1"):  # yes/no stays categorical, because sites use different languages
+        # Yes and no stay categories, because sites use different languages.
+        if remarks[0].endswith(" as 1") and not required:
             return None
         values = self._values(dict(zip(present, numbers, strict=True)))
         filled = self._filled(present)

@@ -14,8 +14,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.data import leaf
 from hpc_fl.data.builtin import leaf as module
-from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.parts import read_divided
+from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.errors import ConfigError, DataError
 from tests.unit.data.leaf_files import (
     images,

@@ -27,8 +27,9 @@ BLINDED_FINGERPRINTS: Final = MessageKind(
 )
 CLASS_FLAGS: Final = MessageKind(
     "class flags",
-    "whether the site's largest label reaches given values, whether its labels begin at 0 or at 1, and "
-    "under noise whether it has read its number of classes off its labels",
+    "whether the site's largest label reaches given values, whether its labels begin at 0 or at 1, "
+    "whether they fill a tenth of their range, and under noise whether it has read its number of classes "
+    "off its labels",
     "the number of classes, and whether sites number them differently, but not which sites or how many",
     confidential=True,
 )

@@ -18,10 +18,12 @@ from hpc_fl import data
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.data import counts_parties
+from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.section import Custom
 from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import (
     ANY,
@@ -55,16 +57,27 @@ from hpc_fl.engine.assemble.data.parties import (
     tokens_per_byte,
 )
 from hpc_fl.engine.assemble.data.placing import place_parties
+from hpc_fl.engine.assemble.data.refusals import LOSSES_OF_NUMBERS
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import pooling_warnings
+from hpc_fl.engine.assemble.data.site_division import pooling_warnings, with_sites_as_parties
 from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
-from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.assemble.parts import empty_batch, read_data
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.exchange.robust.attack import mislabelled
 from hpc_fl.training.seeding import Stream
 
 _Data = TypeVar("_Data", bound=data.Dataset | data.LocalData)
+
+
+def read_divided(config: Config) -> tuple[Config, data.Dataset | data.LocalData]:
+    """Open the configured data, and return them with the division into parties that a new run would use."""
+    opened = read_data(config)
+    config = with_sites_as_parties(config, opened, unset_division(config))
+    if isinstance(opened, data.LocalData) and opened.plain is not None:  # Their labels may be codes.
+        own_model = isinstance(config.model, Custom)
+        opened, _ = data_hooks().preprocess_tables(config, opened, solo(), NEW_RUN, own_model=own_model)
+    return config, opened
 
 
 def make_parties(
@@ -76,6 +89,8 @@ def make_parties(
     before: ResumeInfo = NEW_RUN,
     stores: Stores | None = None,
     unset: Sequence[str] = (),
+    *,
+    own_model: bool = False,
 ) -> Parties:
     """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
 
@@ -88,6 +103,7 @@ def make_parties(
         before: What a resumed run keeps from its beginning.
         stores: The builder of an earlier reading's stores, whose data loader and choices are kept.
         unset: Which of ``partition`` and ``parties`` the user has left to their defaults.
+        own_model: Whether the model is the user's, which gets the features of a table of numbers as they are.
 
     Returns:
         The parties.
@@ -99,7 +115,7 @@ def make_parties(
     if is_private(config) and not before.legacy_split:
         opened = _with_at_least_two_classes(opened)
     stores = stores or Stores(config, opened.loading, declare(transport, PARTY_METADATA), device)
-    loaded = _load_parties(config, opened, transport, stores, placement, before, unset)
+    loaded = _load_parties(config, opened, transport, stores, placement, before, unset, own_model=own_model)
     require_splittable_batches(config, loaded.dataset.train)
     if has_soft_labels(loaded.dataset.train) and isinstance(loaded.judged, OnDemandStore):
         loaded = replace(loaded, judged=loaded.judged.unmixed())
@@ -145,7 +161,7 @@ def _learns_labels_as_numbers(config: Config, parties: Parties) -> bool:
     if dataset.provenance.public or parties.recipe is not None or parties.linked is not None:
         return False
     # The second tensor of a batch holds the targets.
-    return config.training.loss in ("mse", "bce") and empty_batch(dataset)[1].ndim == 1
+    return config.training.loss in LOSSES_OF_NUMBERS and empty_batch(dataset)[1].ndim == 1
 
 
 def _with_at_least_two_classes(opened: _Data) -> _Data:
@@ -186,17 +202,22 @@ def _load_parties(
     placement: tuple[Sequence[int], ...] | None,
     before: ResumeInfo,
     unset: Sequence[str],
+    *,
+    own_model: bool,
 ) -> Parties:
     """Preprocess, partition and place the data, before attacks and augmentation are applied."""
     if config.data.local:
-        return data_hooks().site_parties(config, opened, transport, stores, before)
+        return data_hooks().site_parties(config, opened, transport, stores, before, own_model=own_model)
     if isinstance(opened, data.LocalData) and opened.named is not None:
         return _named_parties(config, opened.named, transport, stores, placement, before, unset)
 
     # Otherwise every rank has the same data set. Preprocess it if it is a table, and compare the copies.
     recipe = None
-    if before.recipe is not None or (isinstance(opened, data.LocalData) and (opened.waits or opened.recipe)):
-        opened, recipe = data_hooks().preprocess_tables(config, opened, transport, before)
+    is_table = isinstance(opened, data.LocalData) and (opened.waits or opened.recipe or opened.plain)
+    if is_table or before.recipe is not None:
+        opened, recipe = data_hooks().preprocess_tables(
+            config, opened, transport, before, own_model=own_model
+        )
     dataset = data.as_dataset(opened)
     stores.require_usable("training", [dataset.train])  # A partition would only miss the labels.
     facts = fingerprint(dataset)

@@ -13,7 +13,12 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE, TWO_SITES, UNDECLARED_MESSAGES
+from hpc_fl.config.accept import (
+    NOISE_WITHOUT_GUARANTEE,
+    TEST_ROWS_IN_TRAINING,
+    TWO_SITES,
+    UNDECLARED_MESSAGES,
+)
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, ResumeInfo, flags_of_format
@@ -22,6 +27,7 @@ from hpc_fl.engine.rundir import RunDir
 _REFUSED_SINCE: Final = {
     FROZEN_WRITES: 8,
     NOISE_WITHOUT_GUARANTEE: 15,
+    TEST_ROWS_IN_TRAINING: 15,
     TWO_SITES: 15,
     UNDECLARED_MESSAGES: 15,
 }

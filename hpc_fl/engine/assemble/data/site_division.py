@@ -10,48 +10,76 @@ from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.data import counts_parties
 from hpc_fl.data import Dataset, LocalData
+from hpc_fl.data.builtin.text import TextSource
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import ConfigError
 
 
 def is_by_site(config: Config, opened: Dataset | LocalData) -> bool:
-    """Return whether the data name their parties, or are a dictionary of sites that may be partitioned."""
+    """Return whether the data name their parties, or come as sites, files or groups that may be pooled."""
     if counts_parties(config):
         return True
-    if config.data.local or not isinstance(opened, LocalData) or opened.named is not None:
+    if config.data.local:
         return False
-    return bool(opened.parties) and opened.unprepared is None and config.data.name != "files"
+    if isinstance(opened, LocalData):
+        return opened.named is None and bool(opened.parties or opened.files)
+    is_text = isinstance(opened.train, TextSource)  # Its groups are documents.
+    return opened.train.groups is not None and not is_text and not opened.provenance.public
 
 
 def with_sites_as_parties(config: Config, opened: Dataset | LocalData, unset: Collection[str]) -> Config:
-    """Make each site or named group one party, unless the user has asked for another division.
+    """Make each site, file or group one party, unless the user has asked for another division.
 
     Args:
         config: The configuration of a new run.
         opened: Its data.
         unset: Which of the keys ``partition`` and ``parties`` the user has left to their defaults.
+
+    Raises:
+        ConfigError: If a setting does not suit that number of parties, or the number must stay private.
     """
     if counts_parties(config):
         return _with_counted_parties(config, opened)
     if not is_by_site(config, opened) or "partition" not in unset:
         return config
-    assert isinstance(opened, LocalData)
-    sites = len(opened.parties)
-    if "parties" not in unset and config.parties != sites:
+    count = _count(opened)
+    kind = _kind(opened)
+    if kind == "sites":
+        stays_apart = "parties" in unset or config.parties == count
+    else:
+        stays_apart = "parties" in unset and count > 1
+    if not stays_apart:
         return config
-    try:
-        return make_config(config.model_dump(mode="json") | {"partition": "natural", "parties": sites})
-    except ConfigError:  # A setting such as cohort.size asks for the default number of parties.
-        return config
+
+    pooling = f"To pool the samples and deal them out again, set partition={config.partition.name}."
+    if kind == "groups" and is_private(config):
+        raise ConfigError(
+            "parties: each of the groups would be one party, but their number is computed from the samples, "
+            f"without noise. Set partition=natural, and parties to that number. {pooling}"
+        )
+    natural = make_config({"partition": "natural"}).partition
+    divided = config.model_copy(update={"partition": natural, "parties": count})
+    if error := next(check_config(divided, counted=True), None):
+        raise ConfigError(f"{error.rstrip('.')}. Each of the {count} {kind} is one party. {pooling}")
+    return divided
+
+
+def _count(opened: Dataset | LocalData) -> int:
+    """Return the number of sites, files or groups."""
+    if isinstance(opened, Dataset):
+        return 0 if opened.train.groups is None else len(np.unique(opened.train.groups))
+    return opened.files or len(opened.parties if opened.named is None else opened.named.names)
+
+
+def _kind(opened: Dataset | LocalData) -> str:
+    if isinstance(opened, Dataset):
+        return "groups"
+    return "files" if opened.files else "sites"
 
 
 def _with_counted_parties(config: Config, opened: Dataset | LocalData) -> Config:
     """Set ``parties`` from the data, and raise ConfigError if a setting does not suit that number."""
-    if isinstance(opened, LocalData):  # Data from Python replace the configured ones.
-        count = len(opened.parties if opened.named is None else opened.named.names)
-    else:
-        count = 0 if opened.train.groups is None else len(np.unique(opened.train.groups))
-    config = config.model_copy(update={"parties": count or config.parties})
+    config = config.model_copy(update={"parties": _count(opened) or config.parties})
     if error := next(check_config(config, counted=True), None):
         raise ConfigError(error)
     return config

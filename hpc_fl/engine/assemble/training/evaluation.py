@@ -204,8 +204,8 @@ def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[T
     if config.evaluate.monitor == "auroc" and "auroc" not in metrics and not binary:
         raise ConfigError(
             "evaluate.monitor: got 'auroc', which is built in only for one global model on a preprocessed "
-            "table (data.prepare) with one target of two classes. Add it to evaluate.metrics, or monitor "
-            "the loss."
+            "table (data.prepare=auto) with one target of two classes. Add it to evaluate.metrics, or "
+            "monitor the loss."
         )
 
 

@@ -124,6 +124,7 @@ def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
     if (
         recipe is None
         or (recipe.classes or 2) > 2
+        or (recipe.plain and recipe.task == "classification")  # Sites would send histograms unasked.
         or (recipe.task == "regression" and loss is not LOSSES["mse"])
     ):
         return ()
