@@ -16,7 +16,7 @@ import numpy as np
 from hpc_fl.data.arrays import from_arrays
 from hpc_fl.data.local import FirstReading, LocalData, check_columns
 from hpc_fl.data.provenance import Provenance, of_inferred_classes
-from hpc_fl.data.source import Dataset, label_refusal
+from hpc_fl.data.source import Array, Dataset, label_refusal
 from hpc_fl.errors import DataError
 from hpc_fl.tables.array_files import read_npz
 from hpc_fl.tables.checks.identifier_names import name_hint
@@ -129,7 +129,7 @@ class FileReader:
             labels = np.unique(np.concatenate([table.y for table in tables.values()])).astype(int).tolist()
 
         arrays = {files.party_names[path]: (tables[path].x, tables[path].y) for path in files.party_files}
-        large = _far_from_zero(tables.values())
+        large = _far_from_zero(columns, [table.x for table in tables.values()])
         notes = (
             *files.notes({path: table.remarks for path, table in tables.items()}, screened),
             *([scale_warning(large)] if large else ()),
@@ -137,6 +137,8 @@ class FileReader:
         )
         data = replace(data, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
         if columns:
+            if files.split != "stratified":  # Under differential privacy, no training row may refuse a run.
+                large = _far_from_zero(columns, _test_inputs(data))
             data = replace(data, plain=PlainTables(self._read_for, self.targets[0], labels, large))
         return data, any(screened[path].avoidable for path in files.party_files)
 
@@ -272,13 +274,19 @@ def _unlabelled_remarks(table: RawTable) -> Iterator[str]:
         yield f"{names}: {unlabelled_rows} rows without a value are left out"
 
 
-def _far_from_zero(tables: Iterable[Table]) -> list[str]:
+def _test_inputs(data: LocalData) -> Iterator[Array]:
+    for source in (data.test, *(party.held_out for party in data.parties.values())):
+        if source is not None:
+            yield source.rows(np.arange(len(source)))[0]
+
+
+def _far_from_zero(columns: Sequence[str], inputs: Iterable[Array]) -> list[str]:
     """Return the quoted names of the features so large that usual learning rates fail."""
     large = dict.fromkeys(
         repr(name)
-        for table in tables
-        if table.columns
-        for name, squares in zip(table.columns, np.einsum("ij,ij->j", table.x, table.x), strict=True)
-        if squares > _LARGE_RMS**2 * len(table.x)
+        for x in inputs
+        if columns
+        for name, squares in zip(columns, np.einsum("ij,ij->j", x, x), strict=True)
+        if squares > _LARGE_RMS**2 * len(x)
     )
     return [*large]

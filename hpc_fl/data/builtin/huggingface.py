@@ -113,7 +113,7 @@ def _load(
 
     notes = stored["notes"].tolist()
     train_size = int(stored["trained"])
-    is_split_by_row = not stored["by_ends"] and len(splits) == 1
+    is_split_by_row = len(splits) == 1 and not (stored["by_ends"] or random_rows)
     if is_split_by_row and _SHUFFLED not in notes and _are_windows(x[: min(train_size, _CHUNK)]):
         notes.append(_WINDOWS_OF_SERIES)
     overlap = next((note for note in notes if note in (_SHUFFLED, _WINDOWS_OF_SERIES)), "")

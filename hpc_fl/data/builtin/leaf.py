@@ -10,7 +10,7 @@ character as its label. A *span* is a window followed by that label.
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -81,6 +81,7 @@ def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
     provenance = _JOINED if sequences else AS_GIVEN
     if name == "leaf" and classes:
         provenance = of_inferred_classes(classes, int(test["y"].max()) + 1, "test on every class")
+        provenance = replace(provenance, class_advice="")  # LEAF's labels are always indices.
 
     def source(rows: Array, split: Mapping[str, Array]) -> ArraySource:
         """Wrap a split's inputs. Each sample's group is its user's index in ``names``."""

@@ -35,7 +35,7 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
+from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
@@ -261,8 +261,8 @@ def make_context(
     own_model = model is not None or isinstance(asked.model, Custom)
     if not before.resumed:
         require_usable_data(asked, opened, own_model=own_model)
-    if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
-        asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
+        if not asked.data.local:  # Rank 0's settings count.
+            asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
     parties = make_parties(
         asked, opened, transport, device, placement, before, unset=unset, own_model=own_model
     )

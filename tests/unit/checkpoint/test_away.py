@@ -74,7 +74,7 @@ def test_resume_reports_tables_that_have_grown(tmp_path: Path) -> None:
     meet(tmp_path, "ab", 2)
     path = tmp_path / "a.csv"
     path.write_text(path.read_text() + "1,2,3,1\n" * 5)
-    meet(tmp_path, "ab", 3)
+    meet(tmp_path, "ab", 3, accept=["test_rows_in_training"])
     notes = [
         event["text"] for event in read_jsonl(tmp_path / "run" / "events.jsonl") if event["event"] == "Notice"
     ]

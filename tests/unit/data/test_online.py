@@ -85,7 +85,7 @@ def test_a_table_may_grow(executor: str, cohort: Any, tmp_path: Path) -> None:
     for name in ("a.csv", "b.csv", "c.csv"):
         rows(name, 0, 30)
 
-    data = {"name": "files", "train": str(tmp_path / "*.csv"), "local": True, "online": 1}
+    data = {"name": "files", "train": str(tmp_path / "*.csv"), "local": True, "online": 1, "prepare": "none"}
     options: dict[str, Any] = {
         "data": data, "cohort": cohort, "partition": {"name": "shuffle"},
         "training": {"epochs": 1, "batch_size": 8, "executor": executor}, "evaluate": {"every": 9},

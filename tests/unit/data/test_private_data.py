@@ -76,7 +76,7 @@ def test_the_split_does_not_depend_on_labels(tmp_path, noise, options):
     assert 0 < len(one.judged.x) < 25
 
 
-@pytest.mark.parametrize("options", [{}, DECLARED, DECLARED | {"online": 1}])
+@pytest.mark.parametrize("options", [{"prepare": "none"}, DECLARED, DECLARED | {"online": 1}])
 def test_a_replaced_row_changes_one_sample_at_most(tmp_path, options):
     rows = rows_of(0, 20)
     base = parties_of(site(write(tmp_path / "s.csv", rows), **options))
@@ -112,7 +112,7 @@ def test_runs_without_noise_and_stored_runs_keep_the_stratified_split(tmp_path):
     whole = hpc_fl.tables.files(path, holdout=0).parties["s"].train
     expected = whole.rows(data.partition.stratified_split(whole.labels, 12)[0])[0]
     stored = parties_of(site(path), before=ResumeInfo(legacy_split=True))
-    for found in (parties_of(site(path, {})), stored):
+    for found in (parties_of(site(path, {}, prepare="none")), stored):
         assert np.array_equal(found.store.x, expected)
     assert "split depends on the labels" in stored.unbounded[0]
     assert parties_of(site(path, PARTY_NOISE), before=ResumeInfo(legacy_split=True)).unbounded == ()
@@ -126,7 +126,7 @@ def test_runs_without_noise_and_stored_runs_keep_the_stratified_split(tmp_path):
         (lambda n, row: row | {"a": "" if n == 3 else row["a"]}, {}, "data.ranges", DECLARED),
         (lambda n, row: row | {"y": 2 if n == 3 else row["y"]}, {}, "data.classes", {"classes": 3}),
         (lambda n, row: row | {"id": n}, {}, "data.features", {"features": ["a", "b"]}),
-        (lambda n, row: row | {"a": f"{n},5", "b": n % 7}, {}, "data.decimal", {"decimal": ","}),
+        (lambda n, row: row | {"a": f"{n % 9},5", "b": n % 7}, {}, "data.decimal", {"decimal": ","}),
     ],
 )
 def test_an_inferred_step_voids_epsilon_until_it_is_declared(tmp_path, change, options, reason, declaration):

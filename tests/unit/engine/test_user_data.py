@@ -82,9 +82,7 @@ def test_sites_stay_apart_in_the_settings_of_a_submitted_job(tmp_path):
     assert len(train_sites(hpc_fl.load_config(tmp_path / "job.yaml"), tmp_path / "run", None)[0]) == 3
 
 
-@pytest.mark.parametrize(
-    "changes", [{"partition": "dirichlet"}, {"parties": 4}, {"cohort": {"name": "uniform", "size": 8}}]
-)
+@pytest.mark.parametrize("changes", [{"partition": "dirichlet"}, {"parties": 4}])
 def test_sites_are_pooled_on_request_with_advice_that_keeps_them_apart(changes, tmp_path):
     seen, told = train_sites(config(**changes), tmp_path / "pooled", sites())
     assert max(map(len, seen.values())) > 1

@@ -128,7 +128,7 @@ def test_a_column_whose_emptiness_gives_the_outcome_away_gets_a_warning(
     assert warnings_of(tmp_path, table, exclude=["cause"]) == []
 
 
-def test_tables_of_numbers_are_checked_without_preprocessing(tmp_path: Path) -> None:
+def test_tables_of_numbers_are_compared_between_sites(tmp_path: Path) -> None:
     tables = [{name: clean(site)[name] for name in ("sex", "stage", "y")} for site in range(3)]
     tables[1]["sex"] += 1
     tables[2]["stage"][:3] = -9
@@ -136,7 +136,7 @@ def test_tables_of_numbers_are_checked_without_preprocessing(tmp_path: Path) -> 
     assert "'stage' has -9 apart" in str(data.notes_of(hpc_fl.tables.files(paths[2], prepare=None)))
     sessions = run_sites(tmp_path, [{}, *({"train": path} for path in paths)], exchange={"secure": {}})
     lead, _, shifted, _ = ("\n".join(one.parties.notes) for one in sessions)
-    assert sessions[0].parties.recipe is None
+    assert sessions[0].parties.recipe.plain
     assert "1: 'sex' is coded 1 to 2" in shifted
     assert "warnings about 'sex', 'stage'" in lead
     assert "coded" not in lead

@@ -364,18 +364,19 @@ def test_a_resumed_run_keeps_its_original_scaling(tmp_path: Path) -> None:
               "telemetry": QUIET}  # fmt: skip
     Session(make_config(config), solo(), run_dir=tmp_path / "run").run()
     path.write_text(ONE + "yes,900,Rome,01.01.1999,more,1\n" * 9)
-    again = Session(make_config(config | {"rounds": 2}), solo(), run_dir=tmp_path / "run", resume=True)
+    config |= {"rounds": 2, "accept": ["test_rows_in_training"]}
+    again = Session(make_config(config), solo(), run_dir=tmp_path / "run", resume=True)
     assert again.context.parties.recipe == hpc_fl.tables.Preprocessor.loads(
         RunDir(tmp_path / "run").recipe.read_text()
     )
     again.run()
 
 
-def test_numeric_tables_are_not_preprocessed_by_default(tmp_path: Path) -> None:
+def test_numeric_tables_are_not_preprocessed_for_an_own_model(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("y,a,b\n" + "1,200,3\n0,300,4\n" * 5)
     config = make_config({"data": {"name": "files", "train": str(tmp_path / "a.csv")}, "partition": "natural",
                           "parties": 1, "model": "logistic", "telemetry": QUIET})  # fmt: skip
-    site = Session(config, solo(), run_dir=tmp_path / "run").context
+    site = Session(config, solo(), model=lambda: torch.nn.Linear(2, 2), run_dir=tmp_path / "run").context
     assert site.parties.recipe is None
     assert any("data.prepare=auto" in note for note in site.parties.notes)
     with pytest.raises(ConfigError, match="was not learned from tables"):

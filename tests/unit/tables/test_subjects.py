@@ -130,7 +130,7 @@ def test_an_array_can_be_the_subject(tmp_path: Path) -> None:
 @pytest.mark.parametrize("online", [None, 1])
 def test_evaluate_holdout_keeps_people_apart_across_parties(tmp_path: Path, online: int | None) -> None:
     path = write(tmp_path / "a.csv", **visits(90))
-    data = {"subject": "patient", "local": False, "online": online}
+    data = {"subject": "patient", "local": False, "online": online, "prepare": "none"}
     more = {"parties": 3, "partition": "shuffle", "evaluate": {"holdout": 0.25}, "rounds": 2}
     parties = sessions(tmp_path, [path], data, **more)[0].parties
     train, judged = (set(store.x[:, 0].tolist()) for store in (parties.store, parties.judged))
@@ -167,9 +167,9 @@ def test_auroc_on_pure_noise_is_chance_only_with_data_subject(tmp_path: Path) ->
         "optimizer": {"name": "Adam", "lr": 0.01},
     }
     found = []
-    for subject in (None, "id"):
-        folder = tmp_path / str(subject)
-        sessions(folder, [path], {"subject": subject, "prepare": "auto"}, model="mlp", training=training)
+    for key in ("exclude", "subject"):
+        folder = tmp_path / key
+        sessions(folder, [path], {key: "id", "prepare": "auto"}, model="mlp", training=training)
         found.append(read_jsonl(folder / "rank0" / "metrics.jsonl")[-1])
     assert found[0]["auroc"] > 0.95
     assert 0.35 < found[1]["auroc"] < 0.65

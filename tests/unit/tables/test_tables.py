@@ -243,7 +243,8 @@ def test_reading_assumptions_are_reported_once_with_their_site(tmp_path: Path) -
     run_ranks(2, train)
     events = read_jsonl(tmp_path / "run" / "events.jsonl")
     texts = [event["text"] for event in events if event["event"] == "Notice"]
-    assert texts.count(said) == texts.count(found[1]) == 1
+    assert texts.count(said) == sum("the numbers are standardised" in text for text in texts) == 1
+    assert found[1] not in texts
     at_lead = "warning: the classes are 0 to 1 at mayo, and 1 to 2 at another site"
     assert sum(text.startswith(at_lead) for text in texts) == 1
 

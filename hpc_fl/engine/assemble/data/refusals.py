@@ -14,12 +14,13 @@ from hpc_fl.config import Config
 from hpc_fl.config.accept import TEST_ROWS_IN_TRAINING, how_to_accept
 from hpc_fl.data import Dataset, LocalData
 from hpc_fl.data.source import Source, are_sparse, target_labels
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import DataError
 
 LOSSES_OF_NUMBERS: Final = ("mse", "bce")
 """The losses that take an integer target as a number, and not as the index of an output."""
-_CLASSES_AT_OTHER_SITES: Final = 100
-"""The number of classes that the other sites are assumed to have, however few rows this one has."""
+_UNSEEN_CLASSES: Final = 100
+"""The number of classes that count as plausible if they cannot be counted, however few rows there are."""
 
 
 def require_usable_data(config: Config, opened: Dataset | LocalData, *, own_model: bool) -> None:
@@ -56,7 +57,9 @@ def require_dense_labels(config: Config, opened: Dataset | LocalData) -> None:
         return
     all_labels = np.concatenate(labels)
     distinct = len(np.unique(all_labels))
-    plausible = max(len(all_labels), _CLASSES_AT_OTHER_SITES) if config.data.local else distinct
+    plausible = distinct
+    if config.data.local or is_private(config):  # Other sites have labels too, and noise must hide these.
+        plausible = max(len(all_labels), _UNSEEN_CLASSES)
     if are_sparse(opened.classes - 1, plausible):
         raise DataError(
             f"{opened.name}: the target has {distinct} labels up to {opened.classes - 1}, so the model would "

@@ -15,10 +15,8 @@ from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import ConfigError
 
 
-def is_by_site(config: Config, opened: Dataset | LocalData) -> bool:
-    """Return whether the data name their parties, or come as sites, files or groups that may be pooled."""
-    if counts_parties(config):
-        return True
+def _is_by_site(config: Config, opened: Dataset | LocalData) -> bool:
+    """Return whether the data come as sites, files or groups that a partition could pool."""
     if config.data.local:
         return False
     if isinstance(opened, LocalData):
@@ -40,7 +38,7 @@ def with_sites_as_parties(config: Config, opened: Dataset | LocalData, unset: Co
     """
     if counts_parties(config):
         return _with_counted_parties(config, opened)
-    if not is_by_site(config, opened) or "partition" not in unset:
+    if not _is_by_site(config, opened) or "partition" not in unset:
         return config
     count = _count(opened)
     kind = _kind(opened)
