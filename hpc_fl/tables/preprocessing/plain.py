@@ -136,7 +136,7 @@ class PlainFit:
 
         Sparse labels are codes. With ``renumbers_offsets``, so are labels that begin above 1.
         """
-        labels = () if self.loaded.plain is None else self.loaded.plain.labels
+        labels: Sequence[int] = [] if self.loaded.plain is None else self.loaded.plain.labels
         is_sparse = bool(labels) and are_sparse(labels[-1], len(labels))
         begins_low = labels[0] <= 1 if labels else bool(self.loaded.classes)
         any_sparse, any_low = self.any_site([is_sparse, begins_low])
