@@ -22,6 +22,7 @@ SHARED_ATTRIBUTES: Final = "shared_attributes"
 FIRST_CALL: Final = "initialisation_at_first_call"
 UNSHARED_FROZEN: Final = "frozen_parameters_differ"
 UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
+TEST_ROWS_IN_TRAINING: Final = "test_rows_in_training"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
@@ -34,6 +35,7 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
     UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
     UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
+    TEST_ROWS_IN_TRAINING: "The run holds out rows that overlap those it trains on, or has trained on.",
 }
 """The meaning of each entry."""
 
