@@ -175,7 +175,7 @@ class OuterLoop(ABC):
 
         Raises:
             ModelError: If the model has gained a trainable parameter, or an unfrozen one is on another device
-                or is not distributed like the others.
+                or is not distributed like the others. Also if master weights have undone an outer step.
             TransportError: On a process group, if a peer has died or the group's timeout has passed.
         """
         self._watch.before_step()
@@ -185,7 +185,13 @@ class OuterLoop(ABC):
 
     def _take_step(self) -> bool:
         HAS_FINISHED.clear()
+        masters = self._step_watch.masters
+        meets = self._streams.meets(self.steps + 1)
+        if meets:
+            masters.before_round()
         applied = self._advance()
+        if meets:
+            masters.after_round()
         # Not earlier, because ElasticDiLoCo repeats the comparison after a fault.
         if (start := self._step_watch.start) and start.is_compared:
             self._watch_start(None)
@@ -267,7 +273,7 @@ class OuterLoop(ABC):
 
     def _call_roll(self, local_roll: Roll) -> Roll:
         self._streams.make_way()
-        return call_roll(self._across, local_roll)
+        return call_roll(self._across, local_roll._replace(undone=self._step_watch.masters.has_undone))
 
     def _differ(self, uses: Mapping[str, Use]) -> bool:
         """Return whether ``uses`` asks for more than outer steps on the synchronised parameters."""
@@ -356,7 +362,9 @@ class OuterLoop(ABC):
     @torch.no_grad()
     def finish(self) -> None:
         """Wait for the other islands, and load the global model. ``steps`` is then the most of any."""
+        self._step_watch.masters.before_round()
         self._finish()
+        self._step_watch.masters.after_round()
         HAS_FINISHED.set()
         self._ended_at = None
         self._watch.mark_synchronised()

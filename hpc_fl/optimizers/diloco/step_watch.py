@@ -14,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.diloco.master_watch import MasterWatch
 from hpc_fl.optimizers.diloco.start import Start
 
 
@@ -23,6 +24,7 @@ class StepWatch:
     Attributes:
         work: The steps since the last send.
         optimizers: The optimisers that have taken a step.
+        masters: Notices master weights that undo a round.
         start: Records the weights before the first step, to tell a loaded checkpoint from an update. It is
             None once the islands have compared their starting weights.
     """
@@ -35,6 +37,7 @@ class StepWatch:
         self._ids = set(map(id, shard.all_parameters().values()))
         self.work = LocalWork()
         self.optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self.masters = MasterWatch(shard)
         self.start: Start | None = None
         # One hook serves all watches and stays, because torch's hooks must not change while a step runs them.
         with self._lock:
@@ -47,7 +50,10 @@ class StepWatch:
     @staticmethod
     def _start_in_all(optimizer: Optimizer, *_: object) -> None:
         for reference in StepWatch._all:
-            if (watch := reference()) and (start := watch.start) and not start.has_stepped:
+            if (watch := reference()) is None:
+                continue
+            watch.masters.before_step(optimizer)
+            if (start := watch.start) and not start.has_stepped:
                 ids = set(map(id, watch._shard.held_parameters().values()))  # A load may replace them.
                 groups = [group for group in optimizer.param_groups if ids & {*map(id, group["params"])}]
                 if groups:
@@ -59,6 +65,7 @@ class StepWatch:
         for reference in StepWatch._all:
             if (watch := reference()) is not None:
                 watch.note(optimizer)
+                watch.masters.after_step(optimizer)
 
     def note(self, optimizer: Optimizer) -> None:
         """Count a step, unless ``optimizer`` belongs to another model."""

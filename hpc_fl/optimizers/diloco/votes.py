@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.trained_parameters import Use
 
@@ -23,6 +23,7 @@ class Roll(NamedTuple):
         loaded: Whether it has begun to train from other weights than the global model.
         spoilt: Whether a NaN may have reached its buffers or frozen parameters.
         retuned: Whether its script has assigned a new value to an option of the outer step.
+        undone: Whether its optimiser's master weights have undone a round.
     """
 
     step: int = 0
@@ -34,11 +35,19 @@ class Roll(NamedTuple):
     loaded: int = 0
     spoilt: int = 0
     retuned: int = 0
+    undone: int = 0
 
 
 def call_roll(across: AcrossIslands, local_roll: Roll) -> Roll:
     """Return what the islands are doing. Every rank must call this."""
     roll = Roll(*across.vote(*local_roll))
+    if roll.undone:
+        raise ModelError(
+            f"{across.island.words.name}: an optimiser keeps master weights, a copy of the parameters, and "
+            "they have overwritten the averaged model, so nothing is learned from the others. Copy the "
+            "model's parameters into the master weights after each round() of FedAvg, and whenever step() of "
+            "DiLoCo returns True. Or train a float32 model under torch.autocast."
+        )
     if roll.consensus and roll.step:
         raise ConfigError(
             f"DiLoCo: an island has called consensus() while another takes step {roll.step}. Call it "

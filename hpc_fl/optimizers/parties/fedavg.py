@@ -140,6 +140,9 @@ class FedAvg(FixedOptions):
 
         Args:
             weight: The party's weight from this round on. None keeps it.
+
+        Raises:
+            ModelError: On all ranks, if an optimiser's master weights have undone the last round.
         """
         if weight is not None:
             self._rounds.weight = weight
