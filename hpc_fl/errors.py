@@ -138,4 +138,4 @@ def few(things: Sequence[object], most: int = 8) -> str:
 
 
 class StoppedRunWarning(UserWarning):
-    """A signal has stopped a run early, so :func:`hpc_fl.train` returns an unfinished model."""
+    """A signal has stopped a run early, so its model is unfinished."""

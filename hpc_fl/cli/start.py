@@ -310,16 +310,20 @@ def _train_here(request: _Request) -> int:
     with lasting_imports():
         from hpc_fl.engine.rundir import RunDir, resume_command
         from hpc_fl.engine.session import train as run
+        from hpc_fl.engine.session.stopped import RunStopped
 
-    result = run(
-        request.config,
-        run_dir=request.run_dir,
-        resume=request.resume,
-        elastic=request.config.elastic.enabled,
-        policy=request.policy,
-        join=request.join,
-        spare=request.spare,
-    )
+    try:
+        result = run(
+            request.config,
+            run_dir=request.run_dir,
+            resume=request.resume,
+            elastic=request.config.elastic.enabled,
+            policy=request.policy,
+            join=request.join,
+            spare=request.spare,
+        )
+    except RunStopped as stop:
+        result = stop.result
 
     # If hpc-fl launched this rank, one of these variables is set, and that launcher says how to resume.
     launcher_advises = request.join is not None or REPORT_FILE in os.environ or TICKET_VARIABLE in os.environ

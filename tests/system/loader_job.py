@@ -8,6 +8,7 @@ from laws.torch_data import TRAINING, Net, Points
 from laws.training_laws import config
 
 import hpc_fl
+from hpc_fl.engine.session.stopped import RunStopped
 
 RANK_PID = os.getpid()
 
@@ -27,5 +28,9 @@ def die():
 for event in sys.argv[1].split(","):
     parties = {"a": Points(9), "b": Points(9, 20, bad={6: {"stop": stop, "die": die}[event]})}
     data = hpc_fl.from_torch(parties, Points(4), workers=1)
-    result = hpc_fl.train(config(rounds=50, training=TRAINING), model=Net, dataset=data, run_dir=event)
+    settings = config(rounds=50, training=TRAINING)
+    try:
+        result = hpc_fl.train(settings, model=Net, dataset=data, run_dir=event)
+    except RunStopped as stopped:
+        result = stopped.result
     print(f"{event}: ended after {result.outcome.rounds_done} rounds", flush=True)

@@ -36,8 +36,6 @@ def train(arguments: argparse.Namespace, settings: dict[str, Any], **options: An
     """Run the job, and print its scores. `options` are passed to `hpc_fl.train`."""
     config = hpc_fl.make_config(settings, arguments.set)
     result = hpc_fl.train(config, run_dir=arguments.run_dir, resume=arguments.resume, **options)
-    if result.outcome.stopped:
-        sys.exit(75)  # The time limit or a signal has stopped the run, and --resume continues it.
     if result.rank == 0:
         print(f"test loss {result.initial_scores.loss:.4f} -> {result.loss:.4f}")
         print(f"the result is in {result.run_dir}")

@@ -24,7 +24,7 @@ from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
-from hpc_fl.engine.session.stopped import exit_if_stopped, note_stop
+from hpc_fl.engine.session.stopped import exit_if_stopped, handle_stop
 from hpc_fl.engine.session.successive import RUNS
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
@@ -54,9 +54,8 @@ def train(
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
     SIGTERM, SIGUSR1 or Ctrl-C stops the run after its current round, with a checkpoint. So does a Slurm time
-    limit that the next round would exceed. The run then warns, and returns the unfinished model. The process
-    may resume that run, but starting another one exits with code 75, except after Ctrl-C in an interactive
-    session.
+    limit that the next round would exceed. The run then warns, and ends the script with exit code 75. In an
+    interactive session, and if you pass ``signals``, it returns the unfinished model instead.
 
     The global generators of torch, NumPy and :mod:`random` are restored afterwards. The module is trained in
     place, so a run warns if ``model`` returns layers that an earlier run has trained.
@@ -80,7 +79,7 @@ def train(
             that cannot continue save the last round and exit with ``SystemExit(75)``.
         transport: A started transport to use instead of ``comm``. It is closed at the end.
         signals: An object through which another thread can ask the run to stop. It also records signals, and
-            the caller then decides whether further runs start.
+            the caller then decides what follows a stop.
         policy: Under ``data.local``, the conditions under which this rank takes part: a
             :class:`hpc_fl.sites.policy.Policy`, or the path of its YAML file. It may differ between ranks.
             ``hpc-fl site`` passes it together with the site's settings.
@@ -101,6 +100,7 @@ def train(
     Raises:
         HpcFlError: If the configuration, the data or the model cannot be used. An error on only some ranks
             ends the whole job with a traceback instead, so that no rank is left waiting.
+        SystemExit: With code 75, after a stop by a signal. Its attribute ``result`` has the unfinished model.
 
     Example:
         ```python
@@ -132,7 +132,7 @@ def train(
             section = config.comm
             started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
             result = _train(request, started, watched)
-    note_stop(result, config.rounds, watched, own_signals=signals is None)
+    handle_stop(result, config.rounds, watched, own_signals=signals is None)
     return result
 
 

@@ -1,7 +1,7 @@
-"""Remembers that a signal has stopped a run, so that a script's loop does not start the next one.
+"""Ends a script whose run a signal has stopped, and keeps it from starting another run.
 
-``train`` handles SIGTERM and Ctrl-C by writing a checkpoint and returning. The signal was meant for the whole
-process, though, and a loop over seeds would take the unfinished model for a result and continue.
+``train`` handles SIGTERM and Ctrl-C by writing a checkpoint. The signal was meant for the whole process,
+though, and the rest of the script would take the unfinished model for a result.
 """
 
 from __future__ import annotations
@@ -16,11 +16,24 @@ from typing import Final
 
 from hpc_fl.comm.launch.job_notes import note_phase, note_run
 from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.elastic.loop import STORE_LOST
 from hpc_fl.engine.round_clock import OTHER_RANK, TIME_LIMIT
 from hpc_fl.engine.rundir import newest_run
 from hpc_fl.engine.session.request import Request
 from hpc_fl.engine.session.result import Result
 from hpc_fl.errors import EXIT_RESUME, ConfigError, StoppedRunWarning
+
+
+class RunStopped(SystemExit):
+    """The exit, with code 75, of a script whose run was stopped by a signal or by the job's time limit.
+
+    Args:
+        result: The unfinished run's result, which is also an attribute.
+    """
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(EXIT_RESUME)
+        self.result = result
 
 
 @dataclass(frozen=True)
@@ -33,8 +46,8 @@ STOPS: Final[list[_Stop]] = []
 """The runs of this process that a signal has reached, until one of them is resumed."""
 
 
-def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals: bool) -> None:
-    """Warn if a signal or the time limit has left the model unfinished, and remember which.
+def handle_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals: bool) -> None:
+    """Warn and exit if a signal or the time limit has left the model unfinished, and remember which.
 
     Args:
         result: The run's result.
@@ -42,10 +55,14 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
         signals: The signals that were watched.
         own_signals: Whether ``train`` has made ``signals``. A caller that passes its own sees the signal
             there, and decides itself what follows.
+
+    Raises:
+        RunStopped: If the model is unfinished, except at a prompt and outside the main thread.
     """
     outcome = result.outcome
     # These stops count as a signal, even if this process has not received one itself.
-    unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and outcome.stopped == OTHER_RANK)
+    is_external = _is_external(outcome.stopped)
+    unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and is_external)
     signal = signals.received or (outcome.stopped if unseen else None)
     if result.rank == 0:
         note_phase("stopped" if signal and outcome.stopped else "returned")
@@ -62,6 +79,18 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
             StoppedRunWarning,
             stacklevel=3,
         )
+        # In another thread, SystemExit would end only that thread, and in silence.
+        is_script = threading.current_thread() is threading.main_thread() and not _is_interactive()
+        if own_signals and is_external and is_script:
+            raise RunStopped(result)
+
+
+def _is_external(reason: str | None) -> bool:
+    """Return whether a stop came from outside the script, and not from one of its callbacks."""
+    if reason is None:
+        return False
+    # "a signal to" also begins the reasons of an elastic run's workers.
+    return reason in (TIME_LIMIT, STORE_LOST) or reason.startswith(("SIG", "a signal to"))
 
 
 def exit_if_stopped(request: Request) -> None:

@@ -99,7 +99,8 @@ def test_a_given_end_stops_a_run_that_then_resumes_bitwise(tmp_path, monkeypatch
     monkeypatch.setenv(OWN_END_TIME, str(int(time.time()) + 3600))
     whole = hpc_fl.train(configured(), run_dir=tmp_path / "whole")
     monkeypatch.setenv(OWN_END_TIME, str(int(time.time())))
-    hpc_fl.train(configured(), run_dir=tmp_path / "parts")
+    with pytest.raises(SystemExit, match="75"):
+        hpc_fl.train(configured(), run_dir=tmp_path / "parts")
     assert "time limit" in (tmp_path / "parts/events.jsonl").read_text()
     monkeypatch.delenv(OWN_END_TIME)
     resumed = hpc_fl.train(configured(), run_dir=tmp_path / "parts", resume=True)

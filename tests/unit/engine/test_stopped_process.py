@@ -1,4 +1,4 @@
-"""A signal that stops one run also keeps the process from starting another."""
+"""A signal that stops a run ends its script, and keeps the process from starting another run."""
 
 import os
 import signal
@@ -33,9 +33,11 @@ def exits_with_75(**arguments):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1, signal.SIGINT])
-def test_a_stopped_run_warns_and_only_its_resume_may_follow(number, tmp_path):
-    with pytest.warns(StoppedRunWarning, match=f"{number.name} stopped the run after round . of 4"):
+def test_a_stopped_run_exits_and_only_its_resume_may_follow(number, tmp_path):
+    warning = f"{number.name} stopped the run after round . of 4"
+    with pytest.warns(StoppedRunWarning, match=warning), pytest.raises(SystemExit) as stop:
         hpc_fl.train(config(), run_dir=tmp_path / "first", callbacks=signalled(number))
+    assert (stop.value.code, stop.value.result.outcome.stopped) == (75, number.name)
     assert exits_with_75(run_dir=tmp_path / "second")
     assert exits_with_75(run_dir=tmp_path / "second", resume=True)
     assert not (tmp_path / "second").exists()
@@ -57,19 +59,26 @@ def test_a_warning_before_train_stops_the_first_unfinished_run_after_a_round(tmp
     (notes / "stop").touch()
     assert hpc_fl.train(config(), run_dir=folders[0], resume=True).outcome.stopped is None
     assert (notes / "phase").read_text() == "returned\n"
-    with pytest.warns(StoppedRunWarning, match="SIGUSR1 stopped the run after round 1 of 4"):
+    warning = "SIGUSR1 stopped the run after round 1 of 4"
+    with pytest.warns(StoppedRunWarning, match=warning), pytest.raises(SystemExit, match="75"):
         hpc_fl.train(config(), run_dir=folders[1], resume=True)
     assert exits_with_75(run_dir=tmp_path / "third")
     assert (notes / "phase").read_text() == "stopped\n"
     assert {note.read_text() for note in notes.glob("run-*")} == {f"{folder}\n" for folder in folders}
 
 
-def test_only_ctrl_c_is_forgotten_in_an_interactive_session(tmp_path, monkeypatch):
+def test_an_interactive_session_gets_the_model_and_forgets_only_ctrl_c(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
     for number in (signal.SIGINT, signal.SIGTERM):
         with pytest.warns(StoppedRunWarning):
             hpc_fl.train(config(), run_dir=tmp_path / number.name, callbacks=signalled(number))
     assert exits_with_75(run_dir=tmp_path / "third")
+
+
+def test_a_script_that_watches_the_signals_itself_gets_the_model(tmp_path):
+    options = {"run_dir": tmp_path, "signals": StopSignals(), "callbacks": signalled(signal.SIGTERM)}
+    with pytest.warns(StoppedRunWarning):
+        assert hpc_fl.train(config(), **options).outcome.stopped == "SIGTERM"
 
 
 @pytest.mark.filterwarnings("error::hpc_fl.errors.StoppedRunWarning")
