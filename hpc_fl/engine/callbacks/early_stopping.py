@@ -17,7 +17,8 @@ class EarlyStopping(Callback):
     """Ends a run according to its evaluations. All ranks see the same scores and so stop together.
 
     Patience watches the monitored score. By default that is the accuracy, or the loss for regression and
-    where ``stop`` names only a loss.
+    where ``stop`` names only a loss. Without a monitor, a new lowest loss is an improvement too, because the
+    accuracy of a model that still predicts only the largest class does not move.
 
     Attributes:
         stop: The targets and the patience.
@@ -54,6 +55,9 @@ class EarlyStopping(Callback):
         accuracy = Monitor.built_in("accuracy", of_own_models=self.own_models)
         loss = Monitor.built_in("loss", of_own_models=self.own_models)
         self._watched = self.monitor or (accuracy if self.classifies and not by_loss else loss)
+        self._progress = [self._watched]
+        if self.monitor is None and self._watched != loss:
+            self._progress.append(loss)
         self._targets = [
             (accuracy, self.stop.accuracy),
             (loss, self.stop.loss),
@@ -74,7 +78,8 @@ class EarlyStopping(Callback):
             if monitor.sign * value > monitor.sign * self.best.get(monitor.key, -inf * monitor.sign)
         }
         self.last = {monitor.key: value for monitor, value in finite.items()}
-        self.idle = 0 if self._watched.key in better else self.idle + 1
+        has_improved = any(monitor.key in better for monitor in self._progress)
+        self.idle = 0 if has_improved else self.idle + 1
         self.best |= better
 
     @property
@@ -88,7 +93,8 @@ class EarlyStopping(Callback):
             if target is not None and value is not None and monitor.sign * value >= monitor.sign * target:
                 return f"{monitor.name} {value:.4f} reached"
         if self.stop.patience is not None and self.idle >= self.stop.patience:
-            return f"evaluations without a better {self._watched.name}: {self.idle}"
+            names = " or ".join(monitor.name for monitor in self._progress)
+            return f"evaluations without a better {names}: {self.idle}"
         return None
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
