@@ -1,4 +1,7 @@
-"""Compares a run's best checkpoint with its best evaluated round, which may have no checkpoint."""
+"""Compares the best round that a run has kept with the best one in its records.
+
+They can differ under differential privacy, after a kill or a failed write, and in runs up to format 14.
+"""
 
 from pathlib import Path
 
@@ -11,18 +14,19 @@ from hpc_fl.errors import HpcFlError
 
 
 def describe_better_round(run_dir: Path) -> str | None:
-    """Describe the best evaluated round of a run, if it has a better score than the best checkpoint.
+    """Describe the best evaluated round of a run, if it has a better score than the kept one.
 
     Returns:
-        Both rounds, their scores and advice. None if no round is better, or if the files do not tell.
+        Both rounds and their scores. None if no round is better, or if the files do not tell.
     """
     root = run_dir / "checkpoints"
-    kept_round = layout.best(root)
-    if kept_round is None:
+    folder = layout.best_folder(root)
+    if folder is None:
         return None
     try:
-        monitored = Monitored(*read_manifest(root / layout.folder_name(kept_round)).meta["monitor"])
-        best, kept = _best_and_kept(run_dir / "metrics.jsonl", monitored, kept_round)
+        manifest = read_manifest(folder)
+        monitored = Monitored(*manifest.meta["monitor"])
+        best, kept = _best_and_kept(run_dir / "metrics.jsonl", monitored, manifest.round)
     except (DamagedError, HpcFlError, OSError, KeyError, TypeError, AttributeError):
         return None  # Early releases stored no monitor, and an export needs no intact records.
     if best is None or kept is None:
@@ -33,15 +37,12 @@ def describe_better_round(run_dir: Path) -> str | None:
     if best_text == kept_text:  # The run prints these scores as equal.
         return None
     scores = (
-        f"the best checkpoint, of round {kept.round}, has {monitored.name} {kept_text}, but round "
+        f"the best model, of round {kept.round}, has {monitored.name} {kept_text}, but round "
         f"{best.round} had {best_text}"
     )
     if best.round in layout.rounds(root):
-        return f"{scores}. That round was saved outside checkpoint.every: take it with --round {best.round}."
-    return (
-        f"{scores} and has no checkpoint. To keep the best round of a run, set checkpoint.every to 1, or to "
-        "the value of evaluate.every."
-    )
+        return f"{scores}. Take that round with --round {best.round}."
+    return f"{scores} and was not kept."
 
 
 def _best_and_kept(metrics: Path, monitored: Monitored, kept_round: int) -> tuple[Score | None, Score | None]:

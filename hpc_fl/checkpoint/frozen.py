@@ -18,6 +18,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from hpc_fl.checkpoint.files import DamagedError, FileRecord, write_tensors
+from hpc_fl.checkpoint.layout import BEST_ROUNDS
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.core.outputs import replace_durably, replacing
 
@@ -46,7 +47,10 @@ def write_frozen(root: Path, name: str, tensors: Mapping[str, Tensor]) -> None:
 def frozen_file(folder: Path, meta: Mapping[str, Any]) -> Path | None:
     """Return the file that completes the model of the checkpoint in ``folder``, or None if it names none."""
     name = meta.get(FROZEN, {}).get("file")
-    return None if name is None else folder.parent / Path(name).name
+    if name is None:
+        return None
+    root = folder.parent.parent if folder.parent.name == BEST_ROUNDS else folder.parent
+    return root / Path(name).name
 
 
 def open_frozen(folder: Path, meta: Mapping[str, Any]) -> dict[str, Tensor]:

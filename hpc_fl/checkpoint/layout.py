@@ -4,8 +4,10 @@ root/round-00000012/             one checkpoint
 root/round-00000013.tmp-1f2e/    one being written or removed, or what a killed run left of one
 root/round-00000012.replaced/    for a moment, while round 12 is written a second time
 root/round-00000014/timed        an empty file: only the clock has asked for this checkpoint
-root/best.json                   the round of the best checkpoint; it is installed inside that checkpoint
-                                 and then moved here, so that no kill separates the two
+root/best/round-00000007/        the model of the best round (see best_store)
+root/best.json                   the round of a checkpoint that is marked as the best, as in runs up to format
+                                 14; it is installed inside that checkpoint and then moved here, so that no
+                                 kill separates the two
 """
 
 import json
@@ -22,6 +24,7 @@ from numpy.typing import NDArray
 from hpc_fl.core.filesystem import sync_folder
 
 BEST: Final = "best.json"
+BEST_ROUNDS: Final = "best"
 TIMED: Final = "timed"
 """The name of that empty file, and the key of a snapshot's metadata that asks for it."""
 _TIMED_KEPT: Final = 2
@@ -103,7 +106,7 @@ def discard(folder: Path) -> None:
 
 
 def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = None) -> list[int]:
-    """Remove all but the last `keep` checkpoints and the best one; return the removed rounds above `newest`.
+    """Remove all but the last `keep` checkpoints and that of best.json; return those removed above `newest`.
 
     Timed checkpoints do not count towards `keep`, so that the others do not depend on the clock.
 
@@ -114,7 +117,7 @@ def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = No
     present = [round for round in rounds(root) if among is None or round in among]
     kept = [round for round in present if round <= newest]
     superseded = present[len(kept) :]
-    best_round = best(root)
+    best_round = _marked_best(root)
     if best_round in superseded:
         (root / BEST).unlink()
 
@@ -125,7 +128,27 @@ def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = No
     return superseded
 
 
-def best(root: Path) -> int | None:
+def prune_best(root: Path) -> None:
+    """Remove all best rounds but the last, and the last up to the newest checkpoint. Raises OSError."""
+    best_rounds = rounds(root / BEST_ROUNDS)
+    newest_checkpoint = max(rounds(root), default=0)
+    checkpointed = [round for round in best_rounds if round <= newest_checkpoint]
+    if checkpointed:
+        (root / BEST).unlink(missing_ok=True)
+    for round in best_rounds[:-1]:
+        if round not in checkpointed[-1:]:
+            discard(root / BEST_ROUNDS / folder_name(round))
+
+
+def best_folder(root: Path) -> Path | None:
+    """Return the folder with the model of the best round, or None if there is none."""
+    if best_rounds := rounds(root / BEST_ROUNDS):
+        return root / BEST_ROUNDS / folder_name(best_rounds[-1])
+    marked = _marked_best(root)
+    return root / folder_name(marked) if marked is not None and marked in rounds(root) else None
+
+
+def _marked_best(root: Path) -> int | None:
     """Return the round in best.json; None when there is no such file or it cannot be understood."""
     try:
         round = json.loads((root / BEST).read_bytes())["round"]

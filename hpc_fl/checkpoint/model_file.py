@@ -121,27 +121,40 @@ def _reading(folder: Path) -> Iterator[None]:
 
 
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
-    """Return the folder of a run's checkpoint: that of `round`, the "best" one, or the newest for None.
+    """Return the folder with the model of `round`, of the "best" round, or of the newest checkpoint for None.
 
-    Prints a warning if an evaluated round was better than the "best" checkpoint. Raises CheckpointError if
-    there is no such checkpoint.
+    Prints a warning if an evaluated round was better than the "best" one. Raises CheckpointError if there is
+    no such folder.
     """
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
     # Every valid choice by its text, so that the round may be a number, a string or None.
-    named = {"best": layout.best(root), "None": max(present, default=None)}
-    named |= {str(number): number for number in present}
-    chosen = named.get(str(round))
-    if chosen not in present or chosen is None:
+    folders: dict[str, Path] = {}
+    for parent in (root / layout.BEST_ROUNDS, root):
+        folders |= {str(number): parent / layout.folder_name(number) for number in layout.rounds(parent)}
+    if present:
+        folders["None"] = folders[str(present[-1])]
+    if best := layout.best_folder(root):
+        folders["best"] = best
+
+    if str(round) not in folders:
         of_round = "" if round is None else f" of round {round}"
-        raise CheckpointError(f"no checkpoint{of_round} in {root}; it has {present or 'none'}")
+        advice = ". --round best takes the best round" if best else ""
+        raise CheckpointError(f"no checkpoint{of_round} in {root}; it has {present or 'none'}{advice}")
     if round == "best" and (better_round := describe_better_round(run_dir)):
         print_and_log(__name__, logging.WARNING, f"warning: {better_round}")
-    return root / layout.folder_name(chosen)
+    return folders[str(round)]
 
 
 _WHOLE: Final = (("strategy.model",), ("own.model", "own.statistics"))
 """The tensor names under which a party stores a whole model of its own, as one or two flat vectors."""
+PARTY_MODEL_PREFIXES: Final = ("buffer", "strategy", "own")
+"""The components of a party's state that have tensors for which :func:`is_of_party_model` holds."""
+
+
+def is_of_party_model(name: str) -> bool:
+    """Return whether :func:`read_party` needs this tensor of a party, in a run that has a whole model."""
+    return name.startswith("buffer.") or any(name in parts for parts in _WHOLE)
 
 
 def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Tensor]:
@@ -165,7 +178,8 @@ def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Ten
 
 def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     """Do the work of :func:`read_party`, and return lazy tensors."""
-    meta = read_manifest(folder).meta
+    manifest = read_manifest(folder)
+    meta = manifest.meta
     names: list[str] = meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
     if party.isdigit():
@@ -178,13 +192,15 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     party_id = known[party]
 
     snapshot = read_folder(folder, [party_id], lazy=True)
-    if not snapshot.hosted:
+    # A best round lists no party unless some have a model of their own.
+    lists_parties = manifest.parties or manifest.stateless or manifest.empty
+    if lists_parties and not snapshot.hosted:
         raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
     state = read_model(folder, lazy=True)
     if state is not None and (member := substate(state, f"members.{party_id}")):
         return member  # of an ensemble
     party_state = snapshot.parties.get(party_id, {})
-    if state == {}:  # A vertical run has no global model, so the party's state is its layers.
+    if party_state and state == {}:  # A vertical run has no global model, only the party's layers.
         return party_state
 
     # The party's own tensors are those stored by name, and those of its flat model if it has one.

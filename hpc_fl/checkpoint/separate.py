@@ -98,11 +98,11 @@ class SeparateStores:
     def __init__(self, store: CheckpointStore, near: Transport) -> None:
         self.root = store.root
         self._store = store
-        self._near = declare(near, CHECKPOINTS)
+        self.near = declare(near, CHECKPOINTS)
 
     def neighbours(self, transport: Transport) -> list[int]:
         """Return the ranks of `transport` that share this rank's folder. Every rank must call this."""
-        return allgather_json(self._near, transport.rank)
+        return allgather_json(self.near, transport.rank)
 
     def write(
         self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
@@ -112,7 +112,7 @@ class SeparateStores:
         written: list[Path] = []  # on_every would send a returned path to the other sites.
         on_every(
             declare(transport, CHECKPOINTS),
-            lambda: written.append(self._store.write(snapshot, self._near, best=best, turn=turn)),
+            lambda: written.append(self._store.write(snapshot, self.near, best=best, turn=turn)),
         )
         return written[0]
 
@@ -121,7 +121,7 @@ class SeparateStores:
     ) -> None:
         """See :meth:`CheckpointStore.write_frozen`. Each folder gets the file."""
         on_every(
-            declare(transport, CHECKPOINTS), lambda: self._store.write_frozen(name, tensors, self._near, turn)
+            declare(transport, CHECKPOINTS), lambda: self._store.write_frozen(name, tensors, self.near, turn)
         )
 
     def read(self, transport: Transport, party_ids: Sequence[int], *, lazy: bool = False) -> Snapshot | None:
@@ -160,7 +160,7 @@ class SeparateStores:
         checksum = 0
         problem = ""
         try:
-            snapshot = self._store.read(self._near, party_ids, round=round, lazy=lazy)
+            snapshot = self._store.read(self.near, party_ids, round=round, lazy=lazy)
             checksum = 0 if snapshot is None else _checksum(snapshot.tensors)
         except CheckpointError as error:
             problem = f"{self._store.root}: {error}"

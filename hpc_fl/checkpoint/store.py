@@ -97,7 +97,7 @@ class CheckpointStore:
 
     Args:
         root: The folder.
-        keep: The number of most recent checkpoints to keep, in addition to the best one.
+        keep: The number of most recent checkpoints to keep, in addition to one marked as the best.
         warn: Called on rank 0 with one line for each checkpoint that is rejected, or removed as superseded.
             The default issues a RuntimeWarning.
 
@@ -117,9 +117,9 @@ class CheckpointStore:
         return layout.rounds(self.root)
 
     def best(self) -> int | None:
-        """Return the round last written with `best=True`, if this rank's root still holds it."""
-        round = layout.best(self.root)
-        return round if round in self.rounds() else None
+        """Return the best round in this rank's root, or None. A run keeps only that round's model."""
+        folder = layout.best_folder(self.root)
+        return None if folder is None else int(folder.name.removeprefix("round-"))
 
     def write(
         self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
@@ -156,8 +156,9 @@ class CheckpointStore:
                 with turn():  # ranks on other file systems still wait for this rank's tensors
                     raise
             try:
-                parts = on_every(transport, lambda: _write_part(temporary, snapshot, transport.rank), turn)
-                folder = on_root(transport, lambda: str(self._install(temporary, snapshot, parts, best)))
+                write = partial(write_part, temporary, snapshot, transport.rank, shared=transport.rank == 0)
+                parts = on_every(transport, write, turn)
+                folder = on_root(transport, lambda: str(install_parts(temporary, snapshot, parts, best)))
             except CheckpointError:
                 if transport.rank == 0:
                     shutil.rmtree(temporary, ignore_errors=True)
@@ -236,18 +237,6 @@ class CheckpointStore:
                 return folder / MODEL
         return None
 
-    def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]], best: bool) -> Path:
-        """Add the manifest and the markers to the ranks' files, and give the folder its final name."""
-        write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
-        if snapshot.meta.get(layout.TIMED):
-            (temporary / layout.TIMED).touch()
-        if best:
-            write_durably(temporary / layout.BEST, [json.dumps({"round": snapshot.round}).encode() + b"\n"])
-        sync_folder(temporary)
-        final = self.root / layout.folder_name(snapshot.round)
-        layout.install(temporary, final)
-        return final
-
     def _prune(self, newest: int, among: set[int]) -> None:
         name = layout.folder_name(newest)
         try:
@@ -295,10 +284,10 @@ class CheckpointStore:
         )
 
 
-def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
-    """Write this rank's files; return, as JSON, what rank 0 needs for the manifest."""
+def write_part(folder: Path, snapshot: Snapshot, rank: int, *, shared: bool) -> dict[str, Any]:
+    """Write the rank's parties, and the ``shared`` files if asked. Return JSON for :func:`install_parts`."""
     tensors_by_file: dict[str, Mapping[str, Tensor]] = {}
-    if rank == 0:
+    if shared:
         tensors_by_file[SERVER] = snapshot.tensors
         tensors_by_file[MODEL] = snapshot.model
         if snapshot.pretrained:
@@ -323,8 +312,23 @@ def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
     }
 
 
+def install_parts(
+    temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]], best: bool = False
+) -> Path:
+    """Add the manifest to the ranks' files, and return the folder under its final name. Raises OSError."""
+    write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
+    if snapshot.meta.get(layout.TIMED):
+        (temporary / layout.TIMED).touch()
+    if best:
+        write_durably(temporary / layout.BEST, [json.dumps({"round": snapshot.round}).encode() + b"\n"])
+    sync_folder(temporary)
+    final = temporary.with_name(layout.folder_name(snapshot.round))
+    layout.install(temporary, final)
+    return final
+
+
 def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
-    """Combine the ranks' results of :func:`_write_part`, and check that they are consistent."""
+    """Combine the ranks' results of :func:`write_part`, and check that they are consistent."""
     rounds = [part["round"] for part in parts]
     if len(set(rounds)) > 1:
         raise CheckpointError(f"the ranks disagree on the round ({rounds}, by rank): call write() in step")

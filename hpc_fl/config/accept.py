@@ -15,11 +15,13 @@ from hpc_fl.config.torch_names import did_you_mean
 NOISE_WITHOUT_GUARANTEE: Final = "noise_without_guarantee"
 TWO_SITES: Final = "secure_aggregation_with_two_sites"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
+NON_FINITE_PARTIES: Final = "non_finite_parties"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
     TWO_SITES: "Secure aggregation runs with fewer than three sites, so each can compute the other's update.",
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
+    NON_FINITE_PARTIES: "The run continues without a party whose updates are not finite, round after round.",
 }
 """The meaning of each entry."""
 

@@ -39,7 +39,7 @@ class Evaluate(Section):
         parties: Also report the spread of accuracy over the parties, and the scores of their own models.
         holdout: The share of its samples that each party holds out as its own test set.
         metrics: Further metrics by name, each a ``module:function``.
-        monitor: The score that decides the best checkpoint and early stopping: ``accuracy``, ``loss``,
+        monitor: The score that decides the best round and early stopping: ``accuracy``, ``loss``,
             ``auroc`` or a metric's name. With ``own_`` before it, the score is that of the parties' own
             models. None means the accuracy, or else the loss: in a personalised run without noise, of the
             own models.
@@ -73,7 +73,7 @@ class CheckpointSection(Section):
     Attributes:
         every: Write one after this many rounds, and at the end. None writes only the last and timed ones.
         keep: How many of the newest checkpoints are kept.
-        best: Also keep the checkpoint with the best score; see ``evaluate.monitor``.
+        best: Also keep the model of the best evaluated round; see ``evaluate.monitor``.
         seconds: Also write one after a round once this many seconds have passed since the last. ``auto`` is
             5 minutes, or longer if checkpoints would take over 5% of the time. None writes no timed ones.
         frozen: Whether the run folder holds the frozen weights: once for all checkpoints, and in the final
@@ -93,7 +93,7 @@ class CheckpointSection(Section):
         """Return how many checkpoints a run may have on disk, including the one being written."""
         scheduled = 1 if self.every is None else ceil_div(rounds, self.every)
         timed = 0 if self.seconds is None else min(self.keep, 2)  # These last while among the two newest.
-        # Of the scheduled ones there are at most `keep`, the best one, and the one being written.
+        # There are at most `keep` scheduled ones and the one being written. The best models count as one.
         return min(rounds, min(scheduled, self.keep + self.best + 1) + timed)
 
 

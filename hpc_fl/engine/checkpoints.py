@@ -9,10 +9,16 @@ from typing import Any, Final
 
 from hpc_fl.checkpoint import Snapshot
 from hpc_fl.checkpoint.layout import TIMED
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.core.telemetry.events import CheckpointWritten, Recorder
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
+from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.metrics import RoundRecords
 from hpc_fl.engine.notices import CheckpointWatch
@@ -23,10 +29,11 @@ from hpc_fl.training.evaluation.evaluate import Scores
 
 UNSAVED: Final = "unsaved"
 """The key, in a snapshot's metadata, that is set while its checkpoint is due: True for the best so far."""
+_BEST_ROUND: Final = "best round"
 
 
 class RoundCheckpoints:
-    """Writes the checkpoints of one run, and tracks the best of them. Every rank must make the same calls.
+    """Writes the checkpoints of one run, and its best round. Every rank must make the same calls.
 
     Args:
         context: The run's objects on this rank.
@@ -42,7 +49,7 @@ class RoundCheckpoints:
         self,
         context: RunContext,
         checkpointer: Checkpointer,
-        callbacks: Callback,
+        callbacks: CallbackGroup,
         records: RoundRecords,
         recorder: Recorder,
         monitor: Monitor | None,
@@ -50,15 +57,19 @@ class RoundCheckpoints:
     ) -> None:
         self._settings = context.config.checkpoint
         self._spans = context.spans
+        self._world = declare(context.world, CHECKPOINTS)
+        self._is_private = is_private(context.config)
         self._clock = clock or RoundClock(context.world, self._settings.seconds)
         self._checkpointer = checkpointer
         self._callbacks = callbacks
+        self._party_names = callbacks.find(PartyNames) or Callback()
         self._records = records
         self._recorder = recorder
         self._default_monitor = Monitor.built_in(context.default_score)
         self._monitor = monitor or self._default_monitor
         self._best: float | None = None
         """The best score so far, with the sign that makes higher better."""
+        self._best_round: int | None = None
         self._unsaved: bool | None = None
         """The ``UNSAVED`` entry of the restored snapshot."""
         self._watch = CheckpointWatch(self._settings)
@@ -73,11 +84,11 @@ class RoundCheckpoints:
         """Write the checkpoint that a restored state still lacks, if any. Return a callback's stop reason."""
         self._first_round = rounds_done
         is_missing = self._unsaved is not None
-        is_best = bool(self._unsaved)
         self._unsaved = None
+        self._resume_best(rounds_done)
         pending = PendingCheckpoint(
             due=is_missing,
-            best=is_best,
+            best=is_missing and self._best_round == rounds_done,
             continues=continues,
             is_start=True,
             prepare_commit=partial(self._prepare_commit, rounds_done),
@@ -87,21 +98,35 @@ class RoundCheckpoints:
             stop_of_callback = pending.stop if continues else None
             pending.due = is_missing or pending.due or stop_of_callback is not None
             if pending.due:
-                self._write(rounds_done, best=is_best)
+                self._write(rounds_done)
         return stop_of_callback
 
-    def save_round(self, rounds_done: int, scores: Scores | None, decision: Decision) -> str | None:
-        """Write the round's checkpoint if ``decision`` or a callback asks. Return a callback's stop reason.
+    def _resume_best(self, rounds_done: int) -> None:
+        """Make the stored best round that of the restored state. A kill may have come before or after it."""
+        kept_here = self._checkpointer.best.resume_from(rounds_done)
+        if self._best_round is None:
+            return
+        kept_by_rank = allgather_json(self._world, kept_here)
+        if self._best_round == rounds_done and not all(rounds_done in kept for kept in kept_by_rank):
+            self._write_best(rounds_done, is_evaluated=False)
+        elif not any(kept_by_rank):  # No model is left, so the next evaluated round is the best.
+            self._best = self._best_round = None
 
-        A checkpoint that is written only because it is timed, or because the run stops unfinished, does not
-        compete for the best one, which would then depend on the clock.
+    def save_round(self, rounds_done: int, scores: Scores | None, decision: Decision) -> str | None:
+        """Write the round's checkpoint if ``decision`` or a callback asks, and its model if it is the best.
+
+        Under differential privacy, only the checkpoints that do not depend on the clock compete for the best.
+
+        Returns:
+            A callback's reason to stop, or None.
         """
         is_stopped = decision.stopped is not None
         is_due = decision.plans_checkpoint or is_stopped
-        is_best = decision.plans_checkpoint and self._update_best(scores)
+        if decision.plans_checkpoint or not self._is_private:
+            self._update_best(rounds_done, scores)
         pending = PendingCheckpoint(
             due=is_due,
-            best=is_best,
+            best=is_due and self._best_round == rounds_done,
             continues=decision.continues,
             is_start=False,
             prepare_commit=partial(self._prepare_commit, rounds_done),
@@ -111,50 +136,58 @@ class RoundCheckpoints:
         with self._callbacks.around_checkpoint(pending):
             stop_of_callback = pending.stop if decision.continues else None
             if pending.due and not is_due:  # Only a callback has asked for this checkpoint.
-                is_best = self._update_best(scores)
+                self._update_best(rounds_done, scores)
             pending.due = is_due or pending.due or stop_of_callback is not None
 
-            if pending.due:
-                # Until a checkpoint has competed, a stop's stands in, so that the best one can be exported.
-                has_exact_scores = scores is not None and not scores.estimated
-                is_scored_stop = is_stopped or (stop_of_callback is not None and has_exact_scores)
-                stands_in = is_scored_stop and self._settings.best and self._best is None
-                self._write(rounds_done, best=is_best or stands_in)
-            elif decision.is_timed:
-                self._write(rounds_done, best=False, timed=True)
+            # Until a round has competed, that of a stop stands in, so that the best one can be exported.
+            has_exact_scores = scores is not None and not scores.estimated
+            is_scored_stop = is_stopped or (stop_of_callback is not None and has_exact_scores)
+            if is_scored_stop and self._settings.best and self._best is None:
+                self._best_round = rounds_done
+
+            if pending.due or decision.is_timed:
+                self._write(rounds_done, timed=not pending.due)
+            if self._best_round == rounds_done:
+                self._write_best(rounds_done, is_evaluated=True)
         return stop_of_callback
 
     def _prepare_commit(self, rounds_done: int) -> tuple[Snapshot, int]:
         """Return the state that an elastic run commits, and the bytes of all ranks so far (collective)."""
+        self._checkpointer.best.wait()  # A recovery can write only the committed round's own model again.
         self._callbacks.before_commit()
         meta = self.meta()
         _, bytes_sent = self._records.cost()
         return self._checkpointer.state(rounds_done, meta), bytes_sent
 
-    def _update_best(self, scores: Scores | None) -> bool:
-        """Return whether the round's checkpoint is the best so far, and if so remember its score."""
+    def _update_best(self, rounds_done: int, scores: Scores | None) -> None:
+        """Remember the round and its score, if that is the best so far."""
         if scores is None or scores.estimated:
-            return False
+            return
         score = self._monitor.value(scores)
         if score is None or not self._settings.best:
-            return False
+            return
 
         signed_score = self._monitor.sign * score
         best_so_far = -math.inf if self._best is None else self._best  # NaN never becomes the best
-        is_best = signed_score > best_so_far
-        if is_best:
+        if signed_score > best_so_far:
             self._best = signed_score
-        return is_best
+            self._best_round = rounds_done
 
-    def _write(self, rounds_done: int, *, best: bool, timed: bool = False) -> None:
+    def _write_best(self, rounds_done: int, *, is_evaluated: bool) -> None:
+        meta = {"monitor": [self._monitor.key, self._monitor.sign], **self._party_names.checkpoint_meta()}
+        with self._spans("checkpoint"):
+            self._checkpointer.write_best(rounds_done, meta, is_evaluated=is_evaluated)
+
+    def _write(self, rounds_done: int, *, timed: bool = False) -> None:
         began = time.perf_counter()
         with self._spans("checkpoint"), self._clock.timing("checkpoint"):
             meta = self.meta()
             if timed:
                 meta[TIMED] = True
-            path = self._checkpointer.write(rounds_done, meta, best=best)
+            path = self._checkpointer.write(rounds_done, meta)
         now = time.perf_counter()
-        self._recorder.emit(CheckpointWritten(rounds_done, path, best, now - began))
+        is_best = self._best_round == rounds_done
+        self._recorder.emit(CheckpointWritten(rounds_done, path, is_best, now - began))
         if timed or self.is_scheduled(rounds_done):
             rounds = rounds_done - self._first_round
             for notice in self._watch.notices(now - began, now - self._began, rounds, timed=timed):
@@ -162,7 +195,8 @@ class RoundCheckpoints:
 
     def meta(self) -> dict[str, Any]:
         """Return a checkpoint's metadata: the best score, the elapsed time and the callbacks' entries."""
-        best = {"best": self._best, "monitor": [self._monitor.key, self._monitor.sign]}
+        best: dict[str, Any] = {"best": self._best, "monitor": [self._monitor.key, self._monitor.sign]}
+        best[_BEST_ROUND] = self._best_round
         return {**best, "elapsed": self._records.elapsed, **self._callbacks.checkpoint_meta()}
 
     def restore_meta(self, snapshot: Snapshot) -> float:
@@ -184,4 +218,6 @@ class RoundCheckpoints:
         monitor = snapshot.meta.get("monitor", [self._default_monitor.key, self._default_monitor.sign])
         self._best = best if monitor == [self._monitor.key, self._monitor.sign] else None
         self._unsaved = snapshot.meta.get(UNSAVED)
+        # Up to format 14, the metadata tell only whether an unsaved commit is the best.
+        self._best_round = snapshot.meta.get(_BEST_ROUND, snapshot.round if self._unsaved else None)
         return elapsed

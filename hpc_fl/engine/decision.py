@@ -37,5 +37,5 @@ class Decision:
 
     @property
     def plans_checkpoint(self) -> bool:
-        """Whether the round is saved whatever the clocks say. Only such a checkpoint may be the best one."""
+        """Whether the round is saved whatever the clocks say."""
         return self.ends or self.is_scheduled

@@ -16,7 +16,7 @@ from hpc_fl.training.evaluation.evaluate import Scores
 class RoundEvaluations:
     """Scores the model between rounds. Every rank must make the same calls.
 
-    A stop must not change what a resumed run does. The callbacks and the best checkpoint therefore get only
+    A stop must not change what a resumed run does. The callbacks and the best round therefore get only
     the *planned* evaluations, which a run without a stop has too.
 
     Attributes:
@@ -46,7 +46,7 @@ class RoundEvaluations:
         """Return the round's planned evaluation, or None if it has none."""
         if not decision.ends and rounds_done % self.every != 0:
             return None
-        # An estimate must not choose the best checkpoint.
+        # An estimate cannot be the best round, so at least the checkpoints get exact scores.
         return self._evaluate_for_callbacks(decision, exact=decision.plans_checkpoint)
 
     def for_record(self, planned: Scores | None, decision: Decision) -> Scores | None:

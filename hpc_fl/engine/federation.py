@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -65,7 +65,7 @@ class Federation:
         round: The number of completed rounds.
         last: The number of rounds after which the run ends.
         module: The trained module, once :meth:`run` has returned.
-        monitor: The score that chooses the best checkpoint, or None for the task's default score.
+        monitor: The score that chooses the best round, or None for the task's default score.
         barrier: Why all ranks of a gossip run meet in every round, or None if they do not. In other modes,
             and on one rank, it is empty.
     """
@@ -138,7 +138,8 @@ class Federation:
             spans=self._spans,
             every=self._evaluates_every,
         )
-        with self._training(signals) as train:
+        with self._training(signals) as train, ExitStack() as at_end:
+            at_end.callback(self.checkpointer.best.wait)  # A run that fails keeps its best round too.
             self.checkpointer.store_frozen()
             self.begin()
             decision = control.begin(self.round)
@@ -179,6 +180,7 @@ class Federation:
     def _finish(self, decision: Decision, scores: Scores | None, began: float) -> Outcome:
         """End the background work, put the trained module together, and say how the run has ended."""
         self.rounds.halt()
+        self.checkpointer.best.wait()
         self.callbacks.after_run()
         self.checkpointer.finish(self.round, self._checkpoints.meta())
         self.module = self.checkpointer.module
@@ -311,7 +313,7 @@ class Federation:
 def _callbacks_and_monitor(
     context: RunContext, rounds: Rounds, checkpoints: CheckpointStore | SeparateStores, records: RoundRecords
 ) -> tuple[Iterable[Callback], Monitor | None]:
-    """Return the callbacks that the configuration implies, and the score that chooses the best checkpoint."""
+    """Return the callbacks that the configuration implies, and the score that chooses the best round."""
     monitor = make_monitor(
         context.config.evaluate,
         context.scorer or rounds.metrics,
@@ -331,6 +333,7 @@ def _callbacks_and_monitor(
         monitor=monitor,
         own_models=by_own_models,
         shared_folder=isinstance(checkpoints, CheckpointStore),
+        drops_non_finite_parties=context.before.drops_non_finite_parties,
         training_seconds=lambda: records.trained,
     )
     if by_own_models:

@@ -54,7 +54,7 @@ class RunControl:
     def checkpoint(self, rounds_done: int, scores: Scores | None, decision: Decision) -> Decision:
         """Save the round if anything asks for that, and return the round's final decision.
 
-        The round's ``scores`` decide whether its checkpoint is the best so far.
+        The round's ``scores`` decide whether it is the best so far.
         """
         if decision.is_scheduled:
             self.before_scheduled()

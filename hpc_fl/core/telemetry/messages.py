@@ -31,5 +31,5 @@ def describe_exclusion(event: PartyLeftOut) -> str:
 
 def describe_checkpoint(event: CheckpointWritten) -> str:
     """Return a line with a checkpoint's round, folder and writing time."""
-    remark = " (the best checkpoint so far)" if event.best else ""
+    remark = " (the best round so far)" if event.best else ""
     return f"round {event.round}: checkpoint {event.path}{remark}, written in {format_seconds(event.seconds)}"

@@ -16,12 +16,14 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import PUBLIC_SAMPLES
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.accept import NON_FINITE_PARTIES, how_to_accept
 from hpc_fl.config.schema import Stop
 from hpc_fl.config.training import Prune
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.addons.data_hooks import data_hooks
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
@@ -32,6 +34,7 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.distillation import Distillation
 from hpc_fl.engine.callbacks.early_stopping import EarlyStopping
+from hpc_fl.engine.callbacks.failed_parties import FailedPartyLimit
 from hpc_fl.engine.callbacks.failed_rounds import FailedRoundLimit
 from hpc_fl.engine.callbacks.function_metrics import FunctionMetrics
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
@@ -57,6 +60,7 @@ def make_loop_callbacks(
     monitor: Monitor | None,
     own_models: bool,
     shared_folder: bool,
+    drops_non_finite_parties: bool,
     training_seconds: Callable[[], float],
 ) -> Iterator[Callback]:
     """Yield the callbacks that work in every mode.
@@ -72,6 +76,7 @@ def make_loop_callbacks(
         monitor: The score that ``evaluate.monitor`` names, if any.
         own_models: Whether early stopping watches the accuracy and the loss of the parties' own models.
         shared_folder: Whether all ranks see the same checkpoints.
+        drops_non_finite_parties: Whether the run began when such a party did not end it.
         training_seconds: Returns how long this rank's parties have trained.
 
     Raises:
@@ -93,7 +98,8 @@ def make_loop_callbacks(
         among = None if keeps_metrics_private(config) else transport
         returned = rounds.buffers.function_metrics
         rounding = rounds.buffers.function_rounding
-        yield FunctionMetrics(returned, parties.sizes, among, rounding, rounds.warnings.append)
+        name_of = parties.store.name_of
+        yield FunctionMetrics(returned, parties.sizes, among, rounding, rounds.warnings.append, name_of)
     if config.data.online is not None:
         yield OnlineData(online, online.resumed, rounds.renew)
     if (limit := config.max_failed_rounds) is not None:
@@ -102,10 +108,25 @@ def make_loop_callbacks(
         # A private run says nothing about its samples.
         store = None if parties.private else parties.store
         yield FailedRoundLimit(limit, store=store, uses_float16=partial(_uses_float16, rounds))
+        if not drops_non_finite_parties and (party_limit := _make_party_limit(config, parties)):
+            yield party_limit
     if config.comm.balance and shared_folder:
         yield LoadBalancing(
             transport, parties.sizes, parties.placement, config.comm.servers, training_seconds
         )
+
+
+def _make_party_limit(config: Config, parties: Parties) -> FailedPartyLimit | None:
+    """Return the callback that ends a run without one of its parties, or None if the run is exempt."""
+    # Under differential privacy, one party's samples must not decide when the run ends.
+    if config.max_failed_rounds is None or NON_FINITE_PARTIES in config.accept or is_private(config):
+        return None
+    attack = config.attack
+    if attack is not None and attack.name != "nan":  # The other attacks can make honest parties diverge.
+        return None
+    advice = how_to_accept(NON_FINITE_PARTIES, config.accept)
+    attackers = 0 if attack is None else attack.parties
+    return FailedPartyLimit(config.max_failed_rounds, parties.store.name_of, advice, attackers)
 
 
 def _uses_float16(rounds: Rounds) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
+from hpc_fl.checkpoint.best_store import BestStore
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
+from hpc_fl.checkpoint.model_file import PARTY_MODEL_PREFIXES, is_of_party_model
 from hpc_fl.checkpoint.pretrained import PretrainedFolder
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
@@ -27,13 +29,18 @@ from hpc_fl.core.slots import named_tensors, replace_tensors
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.final_model import write_final_model
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
+from hpc_fl.engine.assemble.lent_model import host_copies, lend_model
 from hpc_fl.engine.assemble.pretrained import LOAD_BY_HAND, describe_pretrained, is_pretrained
 from hpc_fl.engine.rounds import Rounds, RoundState
+from hpc_fl.engine.rounds.global_model import GlobalModelRounds
 from hpc_fl.errors import HpcFlError, listed
 from hpc_fl.models.deferred import gather_on_host
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.strategies.streams import split_into_fragments
 from hpc_fl.training.evaluation.measure import evaluation_mode, loading_weights
+
+_COPIED_BYTES: Final = 1 << 24
+"""A best model of up to this size is copied, so that the next round never waits for the disk."""
 
 
 class Checkpointer:
@@ -46,6 +53,7 @@ class Checkpointer:
 
     Attributes:
         module: The trained module, once :meth:`finish` has returned.
+        best: The store of the best round.
     """
 
     def __init__(self, context: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
@@ -54,6 +62,7 @@ class Checkpointer:
         self._store = store
         self._world = declare(context.world, CHECKPOINTS)
         self.module = context.model.module
+        self.best = BestStore(store.root, store.near if isinstance(store, SeparateStores) else self._world)
 
         config = context.config
         fragmenter = (
@@ -71,7 +80,7 @@ class Checkpointer:
 
         strategy = getattr(rounds, "strategy", config.strategy.spec)
         # These runs end with another module than the one that they train.
-        assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
+        self._assembles = assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
         self._is_pretrained = not assembles and is_pretrained(context.model.module)
@@ -90,18 +99,75 @@ class Checkpointer:
             self._store.write_frozen(frozen.file, tensors, self._world, remote.turn)
             self._has_stored_frozen = True
 
-    def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
+    def write(self, round_: int, meta: dict[str, Any]) -> Path:
         """Write the checkpoint of a round with the given metadata, and return its folder."""
-        self.store_frozen()
+        self.best.wait()  # The metadata name the best round, so a resume must find that round.
         remote = RemoteTensors(self._context.party)
-        snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), remote)
-        state = snapshot.model
-        snapshot.model = self._frozen.without(state)
-        if state:
-            snapshot.pretrained = self._pretrained_tensors(state, set(snapshot.model))
-        folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
+        snapshot = self._snapshot_for_files(round_, meta, self._rounds.state(), remote)
+        folder = self._store.write(snapshot, self._world, turn=remote.turn)
+        self.best.prune()
         self._model_file = folder / MODEL if self._spread else None
         return folder
+
+    def write_best(self, round_: int, meta: dict[str, Any], *, is_evaluated: bool) -> None:
+        """Keep what an export needs of the round, in the background if that takes no copy of a large model.
+
+        Args:
+            round_: The number of completed rounds.
+            meta: The metadata.
+            is_evaluated: Whether the round has just been evaluated exactly, and not only been restored.
+        """
+        context = self._context
+        rounds = self._rounds
+        remote = RemoteTensors(context.party)
+        snapshot = self._snapshot_for_files(round_, meta, self._exported_state(is_evaluated), remote)
+        snapshot.tensors = {}
+
+        is_small = sum(tensor.nbytes for tensor in snapshot.model.values()) <= _COPIED_BYTES
+        can_lend = isinstance(rounds, GlobalModelRounds) and not self._assembles
+        if self._spread or context.party is not None or not (is_small or can_lend):
+            self.best.write(snapshot, remote.turn)
+            return
+
+        if self.best.writes_model:
+            snapshot.pretrained = host_copies(snapshot.pretrained)
+            if isinstance(rounds, GlobalModelRounds) and not is_small:
+                snapshot.model = lend_model(snapshot.model, context.model, rounds.params)
+                rounds.reclaim_params = self._wait_for_best
+            else:
+                snapshot.model = host_copies(snapshot.model)
+        self.best.start(snapshot, remote.turn)
+
+    def _wait_for_best(self) -> None:
+        with self._context.spans("checkpoint"):
+            self.best.wait()
+
+    def _exported_state(self, is_evaluated: bool) -> RoundState:
+        """Return the global model, and the tensors of the parties' own models."""
+        rounds = self._rounds
+        if is_evaluated and self._context.config.mode is not Mode.VERTICAL:
+            # The whole state would cost gossip another allreduce of the models.
+            state = RoundState({"params": rounds.params}, rounds.registry.party_state(PARTY_MODEL_PREFIXES))
+        else:
+            state = rounds.state()
+        parties = {}
+        for party, tensors in state.parties.items():
+            needed = {name: tensors[name] for name in tensors if is_of_party_model(name) or not rounds.whole}
+            if needed:
+                parties[party] = needed
+        return RoundState({"params": state.shared["params"]}, parties)
+
+    def _snapshot_for_files(
+        self, round_: int, meta: dict[str, Any], state: RoundState, remote: RemoteTensors
+    ) -> Snapshot:
+        """Return :meth:`_lazy_snapshot` without the frozen weights, and with a pretrained model's files."""
+        self.store_frozen()
+        snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), state, remote)
+        whole_model = snapshot.model
+        snapshot.model = self._frozen.without(whole_model)
+        if whole_model:
+            snapshot.pretrained = self._pretrained_tensors(whole_model, set(snapshot.model))
+        return snapshot
 
     def _pretrained_tensors(self, state: Mapping[str, Tensor], stored: set[str]) -> dict[str, Tensor]:
         """Return what ``export --format pretrained`` needs beside the ``stored`` keys of ``state``."""
@@ -123,7 +189,7 @@ class Checkpointer:
     def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
         """Return a checkpoint's content and the frozen weights, with other ranks' tensors copied here."""
         remote = RemoteTensors(self._context.party)
-        snapshot = self._lazy_snapshot(round_, meta, remote)
+        snapshot = self._lazy_snapshot(round_, meta, self._rounds.state(), remote)
         with remote.turn():
             return snapshot.materialized()
 
@@ -142,9 +208,10 @@ class Checkpointer:
     def _layout(self) -> dict[str, Any]:
         return self._split.meta() | self._context.identity.meta()
 
-    def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
+    def _lazy_snapshot(
+        self, round_: int, meta: dict[str, Any], state: RoundState, remote: RemoteTensors
+    ) -> Snapshot:
         """Return a checkpoint's content. Other ranks' tensors in it can be read only in ``remote.turn()``."""
-        state = self._rounds.state()
         module = self._global_module(state.shared["params"])
         # Tied tensors: each further name, and the first name of the same tensor.
         aliases = {key: name for key, name in first_names(module).items() if key != name}

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import nan
+from math import isnan, nan
 from typing import Any
 
 from hpc_fl.comm.control import allgather_json
@@ -11,12 +11,15 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
+from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.rounding import FLOAT32_ADVICE, Rounding
 
 
 @dataclass(eq=False)
 class FunctionMetrics(Callback):
     """Adds ``train_metrics`` to each record: means by samples over the parties whose updates counted.
+
+    A party's NaN is left out of a metric's mean.
 
     Attributes:
         returned: The metrics of each hosted party that has trained in the last round.
@@ -25,6 +28,7 @@ class FunctionMetrics(Callback):
             warning either, because the weights that change depend on a party's samples.
         rounding: What 16-bit weights have kept of the hosted parties' steps.
         warn: Takes the warning that they have kept too little.
+        name_of: Returns a party's name.
     """
 
     may_run_late = True
@@ -34,11 +38,15 @@ class FunctionMetrics(Callback):
     transport: Transport | None
     rounding: Rounding
     warn: Callable[[str], None]
+    name_of: Callable[[int], str]
     _has_warned: bool = False
     _entries: dict[str, Any] = field(default_factory=dict)
     # Gossip may train several rounds before it reports them. Their metrics wait here by round and party.
     _unreported: dict[int, dict[int, dict[str, float]]] = field(default_factory=dict)
     _running: int | None = None  # The round that has begun and has not been reported.
+
+    def __post_init__(self) -> None:
+        self._nan_metrics = None if self.transport is None else NanMetrics(self.transport)
 
     def before_round(self, round_: int) -> None:
         if self._running is not None:  # That round is reported late.
@@ -55,17 +63,29 @@ class FunctionMetrics(Callback):
         self._entries = {} if result.loss else {"train_loss": nan}
         returned = self._unreported.pop(round_) if round_ in self._unreported else self._take_returned()
         self._running = None
-        counted = [(self.sizes[party], returned[party]) for party in sorted(returned.keys() & result.counted)]
         if self.transport is not None:
-            terms = (
-                {name: (size * value, size) for name, value in metrics.items()} for size, metrics in counted
-            )
+            counted = sorted(returned.keys() & result.counted)
+            terms = [self._term(party, returned[party]) for party in counted]
             reports = allgather_json(self.transport, (_sums(terms), self.rounding.least_share()))
             rank_sums, shares = zip(*reports, strict=True)
             self._warn_of_rounding(min(shares))
             total = _sums(rank_sums)
             if total:
-                self._entries["train_metrics"] = {name: sum_ / size for name, (sum_, size) in total.items()}
+                means = {name: sum_ / size if size else nan for name, (sum_, size) in total.items()}
+                self._entries["train_metrics"] = means
+
+    def _term(self, party: int, metrics: Mapping[str, float]) -> dict[str, tuple[float, float]]:
+        """Return (value times samples, samples) for each of a party's metrics, or zeros for a NaN."""
+        assert self._nan_metrics is not None
+        size = self.sizes[party]
+        term = {}
+        for name, value in metrics.items():
+            if isnan(value) and name != "loss":
+                self._nan_metrics.warn(name, f"party {self.name_of(party)}")
+                term[name] = (0.0, 0.0)
+            else:
+                term[name] = (size * value, size)
+        return term
 
     def _warn_of_rounding(self, share: float) -> None:
         if share < 0.5 and not self._has_warned:

@@ -114,6 +114,7 @@ class GlobalModelRounds(Rounds):
         shift: How far training starts ahead.
         is_lean: Whether the exchange uses the working model as its outbox.
         starts_in_place: Whether only the working model holds the start of a party that starts ahead.
+        reclaim_params: Waits for a thread that reads ``params``, before a round changes them.
     """
 
     samples: NDArray[np.int64]
@@ -133,6 +134,7 @@ class GlobalModelRounds(Rounds):
     shift: Shift = USUAL_SHIFT
     is_lean: bool = False
     starts_in_place: bool = False
+    reclaim_params: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -170,6 +172,7 @@ class GlobalModelRounds(Rounds):
         mixed = self._exchange_updates(plan, updates)
 
         # 4. Apply the aggregate to the global model.
+        self.reclaim_params()
         if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
             self._server_step(plan, mixed)
 

@@ -258,9 +258,10 @@ class StateRegistry:
         shared |= flatten_state({prefix: entry.save() for prefix, entry in self._shared.items()})
         return RoundState(shared, self.party_state())
 
-    def party_state(self) -> PartyStates:
-        """Return only the parties' part of :meth:`state`."""
-        return flatten_party_states({prefix: entry.save() for prefix, entry in self._parties.items()})
+    def party_state(self, only: Sequence[str] | None = None) -> PartyStates:
+        """Return the parties' part of :meth:`state`, or ``only`` the components with these prefixes."""
+        prefixes = [prefix for prefix in self._parties if only is None or prefix in only]
+        return flatten_party_states({prefix: self._parties[prefix].save() for prefix in prefixes})
 
     def restore(self, state: RoundState) -> None:
         """Load every component from ``state``.

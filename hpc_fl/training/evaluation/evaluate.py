@@ -132,7 +132,9 @@ class Evaluator:
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()
             self.pooling.count(self._target_share, self._people)
-        self._own_scorer = OwnModelScores(self.own_test, self._measure, self.pooling, self.metrics)
+        self._own_scorer = OwnModelScores(
+            self.own_test, self._measure, self.pooling, self.metrics, self.store.name_of
+        )
         self._sampled_from: tuple[object, PartyStore] = None, self.store
         self._by_party: Values | None = None
         """The sums (B, 3, 2) of all hosted parties, if the last test of the shared model has given them."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import isnan, nan
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -16,6 +17,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.training.evaluation.function import EvaluationBatches, IsolatedFunction
 from hpc_fl.training.evaluation.measure import Spread, spread_of
+from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.pooling import allgather_site_scores
 from hpc_fl.training.evaluation.scores import Scores
@@ -85,6 +87,7 @@ class FunctionScorer:
     def __post_init__(self) -> None:
         self._calls = Calls([], [], [])
         self._failure: str | None = None
+        self._nan_metrics = NanMetrics(self.transport)
 
     def resume(self, initial: Scores) -> None:
         """Take the names of the function's scores from the stored ``initial`` ones, in place of a call."""
@@ -165,6 +168,9 @@ class FunctionScorer:
             self._failure = str(error)
             return
         calls.append(Call(party, len(batches.dataset), scores))
+        for metric, value in scores.items():
+            if name is not None and _is_left_out(metric, value):
+                self._nan_metrics.warn(metric, f"party {name}")
         self.has_made_no_call = False
 
     def combine(self, own_test: OwnTest | None = None) -> Scores:
@@ -180,7 +186,7 @@ class FunctionScorer:
         self.names = tuple(metrics or ())
         self.has_accuracy = "accuracy" in means
         scores = Scores(
-            loss=means.get("loss", float("nan")),
+            loss=means.get("loss", nan),
             accuracy=means.get("accuracy"),
             metrics=metrics,
             party_accuracy=_spread(calls.own_samples, "accuracy"),
@@ -227,13 +233,22 @@ class FunctionScorer:
         }
 
 
+def _is_left_out(name: str, value: float) -> bool:
+    """Return whether a score is undefined, as an AUROC is for one class. A NaN loss is a fault, and stays."""
+    return name != "loss" and isnan(value)
+
+
+def _calls_with(calls: Sequence[Call], name: str) -> list[Call]:
+    return [call for call in calls if name in call.scores and not _is_left_out(name, call.scores[name])]
+
+
 def _means(calls: Sequence[Call]) -> dict[str, float]:
     """Return each score's mean over the calls that have returned it, weighted by their samples."""
     means = {}
     for name in dict.fromkeys(name for call in calls for name in call.scores):
-        scored = [call for call in calls if name in call.scores]
+        scored = _calls_with(calls, name)
         samples = sum(call.samples for call in scored)
-        means[name] = sum(call.samples / samples * call.scores[name] for call in scored)
+        means[name] = sum(call.samples / samples * call.scores[name] for call in scored) if scored else nan
     return means
 
 
@@ -242,4 +257,4 @@ def _metrics(scores: dict[str, float]) -> dict[str, float] | None:
 
 
 def _spread(calls: Sequence[Call], name: str) -> Spread | None:
-    return spread_of(np.array([call.scores[name] for call in calls if name in call.scores]))
+    return spread_of(np.array([call.scores[name] for call in _calls_with(calls, name)]))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from math import isfinite
+from math import isfinite, isnan
 
 import numpy as np
 
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import HpcFlError
 from hpc_fl.training.evaluation.measure import Measure, Values, scores_of
+from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.evaluation.pooling import Pooling
 from hpc_fl.training.evaluation.sampling import part_of_test_set
 from hpc_fl.training.evaluation.scores import Scores
@@ -45,7 +47,12 @@ class OwnModelScores:
     """
 
     def __init__(
-        self, test: OwnTest | None, measure: Measure, pooling: Pooling, metrics: UserMetrics | None
+        self,
+        test: OwnTest | None,
+        measure: Measure,
+        pooling: Pooling,
+        metrics: UserMetrics | None,
+        name_of: Callable[[int], str],
     ) -> None:
         self._is_recorded = test is not None
         self._test = test or OwnTest(shared=True)
@@ -54,6 +61,8 @@ class OwnModelScores:
         self._metrics = metrics if self._is_recorded and not pooling.withheld else None
         self._sums = np.zeros((3, 2))
         self._by_model = list[dict[str, float]]()
+        self._name_of = name_of
+        self._nan_metrics = NanMetrics(pooling.transport)
 
     def on_own_samples(self, store: PartyStore, party: int) -> Values:
         """Return the loaded model's sums (3, 2) on its party's samples.
@@ -80,6 +89,9 @@ class OwnModelScores:
         with suppress(HpcFlError):  # A metric can be undefined for one model, or on one part.
             if metrics is not None:
                 self._by_model += [metrics.compute()]
+                for name, value in self._by_model[-1].items():
+                    if isnan(value):
+                        self._nan_metrics.warn(name, f"the own model of party {self._name_of(party)}")
         return sums
 
     def add_to(self, scores: Scores) -> Scores:

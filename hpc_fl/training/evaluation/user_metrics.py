@@ -14,7 +14,7 @@ from copy import deepcopy
 from functools import partial
 from inspect import signature
 from io import BytesIO
-from math import prod
+from math import nan, prod
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -30,6 +30,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.training.evaluation.measure import Sum, ring_bytes
+from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.objectives.losses import IGNORED
 from hpc_fl.training.objectives.target_shapes import is_column, metric_target_shape
 
@@ -124,6 +125,8 @@ class UserMetrics:
     Attributes:
         unsummable: The names of the metrics that need all predictions in one place.
         replicated: Set this if every rank observes all test samples, so that nothing has to be sent.
+        site: Set this to the rank's name if its test samples are one site's own. A state with a NaN is then
+            left out of the sum.
         classes_first: Set this if the logits are (b, C, ...).
         has_flattened: Whether this rank has observed samples with several labels each, such as tokens.
         names: The names of the scores. A metric that returns a mapping has ``metric/key`` for each entry.
@@ -148,6 +151,8 @@ class UserMetrics:
         self._add = secure_sum or self._plain_sum
         self.unsummable = [name for name in metrics if name not in self._sums]
         self.replicated = self.classes_first = False
+        self.site: str | None = None
+        self._nan_metrics = NanMetrics(transport)
         self.has_flattened = False
         self._flat: dict[str, bool] = {}  # By metric, whether it takes targets (n, 1) as (n,).
         self.names = tuple(metrics)
@@ -157,6 +162,7 @@ class UserMetrics:
         self._running = {name: deepcopy(self._metrics[name]) for name in self._sums}
         self._kept: list[tuple[Tensor, Tensor]] = []
         self._observed = False
+        self._without_state = set[str]()  # The metrics whose state is NaN at every site.
         self._failure: tuple[str, Exception] | None = None
 
     def alone(self) -> UserMetrics:
@@ -252,8 +258,15 @@ class UserMetrics:
         scores: dict[str, float] = {}
         for name in self._metrics:
             with self._guard(name):
-                scores |= _as_scores(name, self._value(name))
+                if name in self._without_state:
+                    scores |= dict.fromkeys(self._score_names(name), nan)
+                else:
+                    scores |= _as_scores(name, self._value(name))
         return scores
+
+    def _score_names(self, name: str) -> list[str]:
+        """Return the names of the scores that a metric has had so far."""
+        return [score for score in self.names if score == name or score.startswith(f"{name}/")]
 
     @contextmanager
     def _guard(self, name: str) -> Iterator[None]:
@@ -296,6 +309,9 @@ class UserMetrics:
                 )
                 changes.append(torch.as_tensor(current, dtype=torch.float64) - torch.as_tensor(initial))
 
+        if self.site is not None and self._sums and self._failure is None:
+            changes.append(self._leave_out_nan([name for name, _ in places], changes, self.site))
+
         # A state may take its shape from the first batch, which a rank without samples has not seen.
         shapes = self._agree([list(change.shape) for change in changes])
         changes = [
@@ -308,10 +324,29 @@ class UserMetrics:
         # Sum all changes in one message, and write the totals back.
         joined = self._add(torch.cat([change.flatten() for change in changes]).numpy())
         parts = np.split(joined, np.cumsum([change.numel() for change in changes])[:-1])
+        if self.site is not None:
+            changes.pop()
+            marks = zip(self._sums, parts.pop(), strict=True)
+            self._without_state = {name for name, mark in marks if mark == 0}
         for (name, state), change, summed in zip(places, changes, parts, strict=True):
             total = torch.from_numpy(summed).reshape(change.shape)
             current, initial = (getattr(metrics[name], state) for metrics in (self._running, self._metrics))
             setattr(self._running[name], state, _like(current, total + torch.as_tensor(initial)))
+
+    def _leave_out_nan(self, names: Sequence[str], changes: Sequence[Tensor], site: str) -> Tensor:
+        """Zero all ``changes`` of each metric that has a NaN in one. ``names`` has each change's metric.
+
+        Returns:
+            A mark for each summable metric: NaN if this site has a state to add, and otherwise 0. The sum of
+            the marks shows whether any site has one, but not how many.
+        """
+        undefined = {name for name, change in zip(names, changes, strict=True) if change.isnan().any()}
+        for name, change in zip(names, changes, strict=True):
+            if name in undefined:
+                change.zero_()
+                self._nan_metrics.warn(name, site)
+        marks = [nan if self._observed and name not in undefined else 0.0 for name in self._sums]
+        return torch.tensor(marks, dtype=torch.float64)
 
     def _plain_sum(self, values: NDArray[Any]) -> NDArray[Any]:
         declare(self._transport, METRIC_STATES).allreduce(values)

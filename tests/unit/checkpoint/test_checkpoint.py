@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from laws.checkpoint_laws import (
 from safetensors.torch import load_file
 
 from hpc_fl.checkpoint import CheckpointStore, files
+from hpc_fl.checkpoint.best_store import BestStore
 from hpc_fl.checkpoint.files import DamagedError, FileRecord, Manifest
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
@@ -186,6 +188,22 @@ def test_pruning_keeps_the_newest_checkpoints_and_the_best(tmp_path: Path) -> No
     assert_is_sample(read_all(tmp_path, round=3), 3, EVERYONE)
     store.write(sample(8, 0, 1), solo(), best=True)
     assert (store.rounds(), store.best()) == ([7, 8], 8)
+
+
+def test_a_runs_best_round_supersedes_the_checkpoint_that_was_marked(tmp_path: Path) -> None:
+    store = CheckpointStore(tmp_path, keep=1)
+    store.write(sample(1, 0, 1), solo(), best=True)
+    store.write(sample(2, 0, 1), solo())
+    best_rounds = BestStore(tmp_path, solo())
+    best_rounds.write(sample(3, 0, 1), nullcontext)
+    assert (store.rounds(), store.best()) == ([1, 2], 3)
+    assert best_rounds.resume_from(2) == []
+    assert store.best() == 1
+
+    store.write(sample(3, 0, 1), solo())
+    best_rounds.write(sample(3, 0, 1), nullcontext)
+    store.write(sample(4, 0, 1), solo())
+    assert (store.rounds(), store.best()) == ([4], 3)
 
 
 def test_keep_must_be_at_least_one(tmp_path: Path) -> None:

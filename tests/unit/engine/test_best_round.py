@@ -1,16 +1,26 @@
-"""What a run and its export say about the monitored score, and about a best round without a checkpoint."""
+"""A run keeps its best evaluated round, whatever happens to the run, and says what it monitors."""
 
+import errno
 import json
 import math
+import threading
+from pathlib import Path
 
 import pytest
 import torch
+from laws.training_laws import config
+from safetensors.torch import load_file
+from torch import nn
 from typer.testing import CliRunner
 
 import hpc_fl
-from hpc_fl.checkpoint import export_model
-from hpc_fl.checkpoint.best_round import describe_better_round
+from hpc_fl.checkpoint import best_store, export_model, layout
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_model, read_party
 from hpc_fl.cli import app
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.assemble import checkpointer
+from hpc_fl.errors import CheckpointError
 
 ROWS = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
 PEAK = [0, 0.2, 0.9, 0.5, 0.3]
@@ -44,65 +54,186 @@ def export_warning(folder, round_="best"):
     return done.stderr
 
 
+def kept(folder):
+    return layout.rounds(folder / "checkpoints" / "best")
+
+
+def assert_equal(state, expected):
+    torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize(
-    ("name", "mode", "said"),
+    ("name", "mode", "scores", "best"),
     [
-        ("f1", "max", "of round 4, has f1 0.3000, but round 2 had 0.9000"),
-        ("wer", "min", "of round 4, has wer 0.3000, but round 1 had 0.2000"),
-        ("accuracy", None, "of round 4, has accuracy 0.3000, but round 2 had 0.9000"),
-        ("loss", None, "of round 4, has loss 0.3000, but round 1 had 0.2000"),
+        ("f1", "max", PEAK, 2),
+        ("wer", "min", PEAK, 1),
+        ("accuracy", None, PEAK, 2),
+        ("loss", None, PEAK, 1),
+        ("f1", "max", [0, 0.9, 0.2, 0.9], 1),
+        ("f1", "max", [1, math.nan, 0.2, 0.1], 2),
     ],
 )
-def test_the_summary_and_the_exports_name_a_best_round_without_a_checkpoint(
-    name, mode, said, tmp_path, capsys
-):
-    train(tmp_path, PEAK, name=name, mode=mode)
-    summary = printed(capsys)
-    export_model(tmp_path, "best")
-    for text in (summary, capsys.readouterr().err, export_warning(tmp_path)):
-        assert text.count(f"{said} and has no checkpoint") == 1
-        assert "checkpoint.every" in text
-    assert not export_warning(tmp_path, "4")
+def test_the_export_is_the_model_that_had_the_best_score(name, mode, scores, best, tmp_path, capsys):
+    evaluated = {}
 
+    def evaluate(model, _batches, context):
+        evaluated[context.round] = {key: tensor.clone() for key, tensor in model.state_dict().items()}
+        return {"loss": 1.0} | {name: scores[context.round]}
 
-@pytest.mark.parametrize(
-    ("scores", "every"),
-    [(PEAK, 1), (PEAK, 2), ([0, 0.9, 0.2, 0.9], 10), ([1, 0.1, 0.2], 10), ([0, math.nan, 0.2], 10)],
-)
-def test_nothing_is_said_if_no_round_beats_the_best_checkpoint(scores, every, tmp_path, capsys):
-    train(tmp_path, scores, f"checkpoint.every={every}")
-    assert "checkpoint.every" not in printed(capsys)
+    train(tmp_path, scores, "strategy=fedadam", name=name, mode=mode, evaluate=evaluate)
+    assert "not kept" not in printed(capsys)
     assert not export_warning(tmp_path)
+    for choice in ("best", best):
+        assert_equal(load_file(export_model(tmp_path, choice)), evaluated[best])
+    assert kept(tmp_path) == [best]
+    assert not load_file(find_checkpoint(tmp_path, "best") / "server.safetensors")
 
 
-def test_a_resumed_run_compares_the_rounds_before_the_resume_too(tmp_path, capsys):
-    train(tmp_path, PEAK[:4])
-    capsys.readouterr()
-    train(tmp_path, PEAK, resume=True)
-    assert "of round 3, has f1 0.5000, but round 2 had 0.9000" in printed(capsys)
+def small_net():
+    model = nn.Sequential(nn.Linear(2, 64), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
+    model[0].requires_grad_(False)
+    return model
 
 
-def test_scores_differ_only_if_they_do_as_the_run_prints_them(tmp_path):
-    train(tmp_path / "equal", [0, 0.50002, 0.50001])
-    assert describe_better_round(tmp_path / "equal") is None
-    train(tmp_path / "close", [0, 0.50006, 0.50004])
-    assert "0.5000, but round 1 had 0.5001 " in describe_better_round(tmp_path / "close")
+class Peak(hpc_fl.Callback):
+    """Supplies a metric that is the highest in round 2."""
+
+    def before_round(self, round_):
+        self.score = PEAK[round_ + 1]
+
+    def metric(self, _outputs, _targets):
+        return getattr(self, "score", 0.0)
 
 
-def test_a_better_round_whose_checkpoint_did_not_compete_is_offered(tmp_path):
-    train(tmp_path, PEAK, "checkpoint.every=null", "checkpoint.seconds=1e-9", "rounds=3")
-    assert "--round 2" in export_warning(tmp_path)
-    assert not export_warning(tmp_path, "2")
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    ("ranks", "settings"),
+    [
+        (1, []),
+        (1, ["training.dtype=bfloat16"]),
+        (2, ["training.personal=[3.weight]", "training.optimizer.momentum=0.9"]),
+        (2, ["exchange.topology=ring"]),
+        (2, ["exchange.codec=onebit", "strategy=ditto"]),
+        (2, ["parallel.stages=2", "parallel.party_ranks=2"]),
+    ],
+)
+def test_the_best_round_exports_as_its_checkpoint_does(ranks, settings, is_large, tmp_path, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0)
+    tree = {"rounds": 4, "evaluate": {"monitor": "f1", "mode": "max"}, "checkpoint": {"every": 1, "keep": 4}}
+    tree["telemetry"] = {"report": False, "tensorboard": False}
+
+    def on_rank(transport):
+        peak = Peak()
+        hpc_fl.train(
+            hpc_fl.make_config(tree, settings),
+            model=small_net,
+            dataset=hpc_fl.from_torch({"a": ROWS, "b": ROWS[:6]}, ROWS),
+            run_dir=tmp_path,
+            transport=transport,
+            callbacks=[peak],
+            metrics={"f1": peak.metric},
+        )
+
+    run_ranks(ranks, on_rank)
+    best = find_checkpoint(tmp_path, "best")
+    checkpoint = find_checkpoint(tmp_path, 2)
+    assert (kept(tmp_path), best.parent.name, checkpoint.parent.name) == ([2], "best", "checkpoints")
+    assert_equal(read_model(best), read_model(checkpoint))
+    for party in "ab":
+        assert_equal(read_party(best, party), read_party(checkpoint, party))
+    stored = {name for file in best.glob("*.safetensors") for name in load_file(file)}
+    assert not {name for name in stored if "optimizer" in name or "exchange" in name or name == "0.weight"}
 
 
-def test_an_estimate_is_no_better_round_and_damaged_records_do_not_stop_an_export(tmp_path):
-    train(tmp_path, PEAK[:3] + PEAK[4:])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, monkeypatch):
+    has_trained = threading.Event()
+    evaluated = {}
+
+    def write_part(folder, snapshot, *arguments, write_part=best_store.write_part, **options):
+        assert has_trained.wait(60)
+        # A large model is read from the run's own memory.
+        assert (type(snapshot.model["weight"]) is not torch.Tensor) == is_large
+        return write_part(folder, snapshot, *arguments, **options)
+
+    class AfterTraining(hpc_fl.Callback):
+        def on_trained(self, *_):
+            if 1 in evaluated:
+                has_trained.set()
+
+    def evaluate(model, _batches, context):
+        evaluated[context.round] = model.weight.clone()
+        return {"loss": 1.0, "f1": -context.round}
+
+    monkeypatch.setattr(best_store, "write_part", write_part)
+    monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0 if is_large else 100)
+    train(tmp_path, PEAK, evaluate=evaluate, callbacks=[AfterTraining()])
+    assert_equal(read_model(find_checkpoint(tmp_path, "best"))["weight"], evaluated[1])
+    with pytest.raises(CheckpointError, match="no model of its own"):
+        read_party(find_checkpoint(tmp_path, "best"), "b")
+
+
+class KilledError(Exception):
+    pass
+
+
+@pytest.mark.parametrize(("later", "best"), [([0.1, 0.1], 1), ([0.6, 0.1], 4)])
+def test_a_resume_forgets_a_best_round_that_it_trains_again(later, best, tmp_path):
+    def evaluate(_model, _batches, context):
+        if context.round == 5:
+            raise KilledError
+        return {"loss": 1.0, "f1": [0, 0.5, 0.2, 0.3, 0.9][context.round]}
+
+    with pytest.raises(KilledError):
+        train(tmp_path, [0] * 6, "checkpoint.every=3", evaluate=evaluate)
+    assert kept(tmp_path) == [1, 4]
+    assert find_checkpoint(tmp_path, "best").name == "round-00000004"
+    train(tmp_path, [0, 0, 0, 0, *later], "checkpoint.every=3", resume=True)
+    assert kept(tmp_path) == [best]
+
+
+def test_a_full_disk_leaves_the_earlier_best_round_and_the_run_continues(tmp_path, monkeypatch, capsys):
+    def open_file(path, *arguments, open_file=Path.open, **options):
+        if path.match("best/round-00000002.tmp-*/manifest.json"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return open_file(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_file)
+    train(tmp_path, PEAK, "checkpoint.every=1", "checkpoint.keep=1")
+    assert "round 2 is the best so far, but was not kept" in capsys.readouterr().err
+    assert [path.name for path in (tmp_path / "checkpoints" / "best").iterdir()] == ["round-00000001"]
+    assert "of round 1, has f1 0.2000, but round 2 had 0.9000 and was not kept" in export_warning(tmp_path)
+
+    # An estimate is no better round, and damaged records do not stop an export.
     file = tmp_path / "metrics.jsonl"
-    records = [json.loads(line) for line in file.read_text().splitlines()]
+    records = read_jsonl(file)[:2]
     records[1]["estimated"] = ["loss", "metrics"]
     for text in ("".join(f"{json.dumps(record)}\n" for record in records), "{\n{\n", '{"metrics": 3}\n'):
         file.write_text(text)
         assert not export_warning(tmp_path)
+
+
+def test_under_differential_privacy_only_the_scheduled_rounds_compete(tmp_path):
+    peak = Peak()
+    private = config(
+        training={"dp": {"norm": 1.0, "multiplier": 1.0}, "steps": 1},
+        evaluate={"monitor": "f1", "mode": "max"},
+        checkpoint={"every": 3},
+    )
+    hpc_fl.train(private, run_dir=tmp_path, callbacks=[peak], metrics={"f1": peak.metric})
+    assert kept(tmp_path) == [3]
+    assert "round 2 had 0.9000" in export_warning(tmp_path)
+
+
+def test_patience_without_a_monitor_counts_a_new_lowest_loss(tmp_path):
+    def evaluate(_model, _batches, context):
+        return {"accuracy": 0.95, "loss": 1 / (1 + min(context.round, 4))}
+
+    train(tmp_path / "both", [0] * 9, "stop.patience=2", mode=None, evaluate=evaluate)
+    train(tmp_path / "named", [0] * 9, "stop.patience=2", name="accuracy", evaluate=evaluate)
+    assert len(read_jsonl(tmp_path / "both" / "metrics.jsonl")) == 6
+    assert len(read_jsonl(tmp_path / "named" / "metrics.jsonl")) == 3
 
 
 @pytest.mark.parametrize(("mode", "best"), [("max", "0.9000 (round 2)"), ("min", "0.2000 (round 1)")])

@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 from typer.testing import CliRunner
 
 import hpc_fl
+from hpc_fl.checkpoint import CheckpointStore
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
@@ -140,14 +141,17 @@ def test_the_scores_decide_early_stopping_and_the_best_checkpoint(tmp_path, sett
     def evaluate(_model, _batches, context):
         distance = abs(context.round - 2)
         value = 1 - distance / 10 if score_name == "accuracy" else distance
-        return {"loss": -context.round, score_name: value}
+        # A falling loss counts as progress unless a monitor is named.
+        return {"loss": -context.round if settings_name_monitor else 1, score_name: value}
 
+    settings_name_monitor = any("monitor" in setting for setting in settings)
+    watched = "accuracy or loss" if score_name == "accuracy" else score_name
     settings = [*settings, "rounds=9", "stop.patience=2", "checkpoint={every: 1, keep: 1}"]
     result = train(tmp_path, *settings, ranks=2, evaluate=evaluate)
     assert result.outcome.rounds_done == 4
-    assert result.outcome.reached == f"evaluations without a better {score_name}: 2"
-    kept = sorted(path.name for path in (tmp_path / "checkpoints").glob("round*"))
-    assert [int(name.rpartition("-")[2]) for name in kept] == [2, 4]
+    assert result.outcome.reached == f"evaluations without a better {watched}: 2"
+    store = CheckpointStore(tmp_path / "checkpoints")
+    assert (store.best(), store.rounds()) == (2, [4])
 
 
 @pytest.mark.parametrize("settings", [[], [RING], [PERSONAL]])

@@ -59,7 +59,7 @@ def test_timed_checkpoints_change_no_weight_score_or_scheduled_checkpoint(varian
     assert (written(timed), written(plain)) == (list(range(1, 9)), [3, 6, 8])
     assert scores(timed) == scores(plain)
     assert (timed / "model.safetensors").read_bytes() == (plain / "model.safetensors").read_bytes()
-    assert layout.best(timed / "checkpoints") == layout.best(plain / "checkpoints")
+    assert layout.best_folder(timed / "checkpoints").name == layout.best_folder(plain / "checkpoints").name
     assert layout.rounds(timed / "checkpoints") == sorted({7, *layout.rounds(plain / "checkpoints")})
 
 
@@ -191,9 +191,10 @@ def long_rounds(monkeypatch):
 
 
 def test_a_round_that_would_outlast_the_job_is_not_started(long_rounds, tmp_path):
-    with pytest.warns(StoppedRunWarning, match="time limit stopped the run after round 3 of 9"):
-        result = hpc_fl.train(config(rounds=9), run_dir=tmp_path, callbacks=[long_rounds], transport=solo())
-    assert result.outcome.stopped == TIME_LIMIT
+    warning = "time limit stopped the run after round 3 of 9"
+    with pytest.warns(StoppedRunWarning, match=warning), pytest.raises(SystemExit, match="75") as stop:
+        hpc_fl.train(config(rounds=9), run_dir=tmp_path, callbacks=[long_rounds], transport=solo())
+    assert stop.value.result.outcome.stopped == TIME_LIMIT
     assert written(tmp_path) == [1, 2, 3]
 
 

@@ -112,6 +112,7 @@ def test_a_party_with_nan_is_left_out_and_named(
         rounds=3,
         training={"executor": executor, "batch_size": 8},
         exchange=exchange,
+        accept=["non_finite_parties"],
     )
     result = hpc_fl.train(mine, model=own_model, dataset=spoilt(float("nan")), run_dir=tmp_path / "run")
     records = read_jsonl(tmp_path / "run" / "metrics.jsonl")

@@ -14,7 +14,7 @@ from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError
 
 # The loss falls, and the run asks for the highest. Round 2 is therefore the best evaluation and round 6 ends
-# the patience. Only round 6 is both evaluated and saved, although each earlier round would beat it.
+# the patience. A stop evaluates round 1 too, which would beat round 2.
 SETTINGS = {
     "rounds": 9,
     "parties": 3,
@@ -62,7 +62,7 @@ def ending(result):
     return {
         "outcome": (outcome.rounds_done, outcome.reason, result.loss, result.initial_scores.loss),
         "records": [one["round"] for one in read_jsonl(folder / "metrics.jsonl")],
-        "best": (layout.best(folder / "checkpoints"), export_model(folder, "best").read_bytes()),
+        "best": (layout.best_folder(folder / "checkpoints").name, export_model(folder, "best").read_bytes()),
         "returned": [one.tolist() for one in result.model.parameters()],
         "exported": (folder / "model.safetensors").read_bytes(),
     }
@@ -93,15 +93,16 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("file", [layout.BEST, "model.safetensors"])
+@pytest.mark.parametrize("file", ["best/round-00000002", "model.safetensors"])
 def test_a_kill_after_the_last_checkpoint_loses_no_file(file, tmp_path, monkeypatch):
     def replace(source, target, replace=Path.replace):
-        if target.name == file:
+        if target.match(file):
             raise Killed
         return replace(source, target)
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, "replace", replace)
+        patch.setattr(Path, "rename", replace)
         with pytest.raises(Killed):
             job(tmp_path / "killed", rounds=2)
     assert ending(job(tmp_path / "killed", rounds=2)) == ending(job(tmp_path / "whole", rounds=2))

@@ -11,8 +11,10 @@ from support.dying_ranks import Death, train_with_deaths
 from support.trigger_runs import RUNS
 
 from hpc_fl.checkpoint import CheckpointStore
+from hpc_fl.checkpoint.model_file import find_checkpoint
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session import Session
 
@@ -118,12 +120,14 @@ def test_the_best_score_starts_again_under_another_monitor(copy_of):
     snapshot = checkpoint(folder)
     assert snapshot.meta["monitor"] == ["accuracy", 1]
     snapshot.meta["best"] = 2.0  # No accuracy beats this.
-    store.write(snapshot, solo(), best=True)
+    store.write(snapshot, solo())
 
     resume(folder, 8)
     meta = checkpoint(folder).meta
-    assert (meta["monitor"], meta["best"]) == (["own_accuracy", 1], last_record(folder)["own_accuracy"])
-    assert store.best() == 8
+    later = [record["own_accuracy"] for record in read_jsonl(folder / "metrics.jsonl")[snapshot.round :]]
+    assert (meta["monitor"], meta["best"]) == (["own_accuracy", 1], max(later))
+    best_round = snapshot.round + 1 + later.index(max(later))
+    assert find_checkpoint(folder, "best").name == f"round-{best_round:08d}"
 
 
 def test_an_elastic_run_survives_a_loss_without_replicas_of_its_optimiser_state(copy_of):

@@ -14,6 +14,8 @@ from pyarrow import parquet
 from sklearn.datasets import load_breast_cancer
 from torch.nn import functional
 
+from hpc_fl.checkpoint.model_file import read_party
+from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
@@ -91,6 +93,18 @@ def whole(parties: list[Any]) -> tuple[torch.Tensor, torch.Tensor]:
     """The samples as one table would have them."""
     (y,) = [y for _, _, y, _ in parties if (y >= 0).all()]
     return torch.cat([x for _, x, _, _ in parties], 1), y
+
+
+def test_each_site_exports_its_own_layers_of_the_best_round(tmp_path: Path) -> None:
+    three_sites(tmp_path)
+    trained(tmp_path, SITES, checkpoint={"every": 1, "keep": 4})
+    exported = 0
+    for best in tmp_path.glob("**/checkpoints/best/round-*"):
+        for party in map(str, read_manifest(best).parties):
+            expected = read_party(best.parent.parent / best.name, party)
+            torch.testing.assert_close(read_party(best, party), expected, rtol=0, atol=0)
+            exported += 1
+    assert exported == len(SITES)
 
 
 def test_the_weights_equal_those_of_training_on_the_joined_table(tmp_path: Path) -> None:

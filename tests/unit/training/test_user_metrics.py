@@ -116,7 +116,7 @@ def test_a_monitored_metric_decides_the_best_checkpoint_and_the_patience(tmp_pat
         4,
         "evaluations without a better error: 2",
     )
-    assert find_checkpoint(tmp_path, "best") == find_checkpoint(tmp_path, 2)
+    assert find_checkpoint(tmp_path, "best").name == "round-00000002"
 
 
 def test_a_run_stops_when_the_monitored_metric_reaches_its_target(tmp_path):

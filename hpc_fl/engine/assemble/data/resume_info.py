@@ -50,6 +50,8 @@ class ResumeInfo:
     """Those releases held out random windows of text, and kept all the windows of a shuffled role."""
     other_arithmetic: Annotated[bool, _BeforeFormat(12)] = False
     """Those releases computed some runs differently. This only decides on a notice."""
+    drops_non_finite_parties: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases continued without such a party. Unlike ``accepted``, this is equal on all ranks."""
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()

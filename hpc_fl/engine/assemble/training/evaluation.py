@@ -69,6 +69,9 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
     # every rank computes it on the whole shared test set instead.
     masked = masked_sum(context.transport, context.ledger, METRIC_STATES) if masks_scores(config) else None
     metrics = UserMetrics(by_name, context.transport, context.ledger, masked)
+    if config.data.local and context.parties.test is None:
+        store = context.parties.store
+        metrics.site = f"site {few([store.name_of(party) for party in store.party_ids])}"
     privacy_key: str | None = None
     if config.data.local:
         privacy_key = "data.local"

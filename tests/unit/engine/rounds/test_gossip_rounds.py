@@ -30,6 +30,7 @@ def test_non_finite_party_is_reported_and_does_not_affect_its_neighbours(tmp_pat
         "exchange": {"topology": "ring"},
         "partition": {"name": "shards", "labels_per_party": 1},
         "training": {**gossip_training_laws.PLAIN, "loss": f"{__name__}:spoilt"},
+        "accept": ["non_finite_parties"],
     }
     session = gossip(solo(), tmp_path / "run", **changes)
     left_out = [record["left_out"] for record in read_jsonl(tmp_path / "run" / "metrics.jsonl")]
