@@ -23,6 +23,7 @@ FIRST_CALL: Final = "initialisation_at_first_call"
 UNSHARED_FROZEN: Final = "frozen_parameters_differ"
 UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 TEST_ROWS_IN_TRAINING: Final = "test_rows_in_training"
+NON_FINITE_PARTIES: Final = "non_finite_parties"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
@@ -36,6 +37,7 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
     UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
     TEST_ROWS_IN_TRAINING: "The run holds out rows that overlap those it trains on, or has trained on.",
+    NON_FINITE_PARTIES: "The run continues without a party whose updates are not finite, round after round.",
 }
 """The meaning of each entry."""
 

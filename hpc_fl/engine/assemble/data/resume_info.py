@@ -60,6 +60,8 @@ class ResumeInfo:
 
     They ignored a loss for optional labels and a final softmax, and one site decided on soft labels.
     """
+    drops_non_finite_parties: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases continued without such a party. Unlike ``accepted``, this is equal on all ranks."""
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()
