@@ -310,7 +310,7 @@ def _train_here(request: _Request) -> int:
     with lasting_imports():
         from hpc_fl.engine.rundir import RunDir, resume_command
         from hpc_fl.engine.session import train as run
-        from hpc_fl.engine.session.stopped import RunStopped
+        from hpc_fl.engine.session.stopped import UnfinishedRun
 
     try:
         result = run(
@@ -322,7 +322,7 @@ def _train_here(request: _Request) -> int:
             join=request.join,
             spare=request.spare,
         )
-    except RunStopped as stop:
+    except UnfinishedRun as stop:
         result = stop.result
 
     # If hpc-fl launched this rank, one of these variables is set, and that launcher says how to resume.

@@ -8,7 +8,7 @@ from laws.torch_data import TRAINING, Net, Points
 from laws.training_laws import config
 
 import hpc_fl
-from hpc_fl.engine.session.stopped import RunStopped
+from hpc_fl.engine.session.stopped import UnfinishedRun
 
 RANK_PID = os.getpid()
 
@@ -31,6 +31,6 @@ for event in sys.argv[1].split(","):
     settings = config(rounds=50, training=TRAINING)
     try:
         result = hpc_fl.train(settings, model=Net, dataset=data, run_dir=event)
-    except RunStopped as stopped:
+    except UnfinishedRun as stopped:
         result = stopped.result
     print(f"{event}: ended after {result.outcome.rounds_done} rounds", flush=True)

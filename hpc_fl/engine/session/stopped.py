@@ -24,7 +24,7 @@ from hpc_fl.engine.session.result import Result
 from hpc_fl.errors import EXIT_RESUME, ConfigError, StoppedRunWarning
 
 
-class RunStopped(SystemExit):
+class UnfinishedRun(SystemExit):
     """The exit, with code 75, of a script whose run was stopped by a signal or by the job's time limit.
 
     Args:
@@ -57,7 +57,7 @@ def handle_stop(result: Result, rounds: int, signals: StopSignals, *, own_signal
             there, and decides itself what follows.
 
     Raises:
-        RunStopped: If the model is unfinished, except at a prompt and outside the main thread.
+        UnfinishedRun: If the model is unfinished, except at a prompt and outside the main thread.
     """
     outcome = result.outcome
     # These stops count as a signal, even if this process has not received one itself.
@@ -82,7 +82,7 @@ def handle_stop(result: Result, rounds: int, signals: StopSignals, *, own_signal
         # In another thread, SystemExit would end only that thread, and in silence.
         is_script = threading.current_thread() is threading.main_thread() and not _is_interactive()
         if own_signals and is_external and is_script:
-            raise RunStopped(result)
+            raise UnfinishedRun(result)
 
 
 def _is_external(reason: str | None) -> bool:
