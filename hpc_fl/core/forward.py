@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass
 from functools import partial
@@ -272,17 +272,6 @@ class ModelCall:
 
 PLAIN_CALL: Final = ModelCall()
 """The convention of a module that takes a batch's inputs as they are, and returns logits."""
-
-
-def in_dtype_of(module: torch.nn.Module, batches: Iterable[Any]) -> Iterator[Any]:
-    """Yield the batches with their floats in the module's dtype, or as they are if it has several dtypes."""
-    dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()}
-    if len(dtypes) != 1:
-        yield from batches
-        return
-    cast = partial(_cast, dtype=dtypes.pop())
-    for batch in batches:
-        yield pytree.tree_map_only(Tensor, cast, batch)
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:

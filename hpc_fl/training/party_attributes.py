@@ -198,14 +198,15 @@ class PartyAttributes:
         if not self.rules.keeps:
             return set()
         plain = _plain_places(changes)
-        # A number beside a tensor may describe it, as the length of a cache does, and must be reset with it.
-        with_objects = {change.layer for place, change in changes.items() if place not in plain}
+        # A number or a flag may describe an object in any layer, as the length of a cache does, and must then
+        # be reset with it.
+        has_objects = len(plain) < len(changes)
         return {
             place
             for place in plain
             if place in self._carried
             or place.key == "requires_grad"
-            or (changes[place].layer not in with_objects and not isinstance(changes[place].value, Tensor))
+            or not (has_objects or isinstance(changes[place].value, Tensor))
         }
 
     def _check(self, changes: Mapping[Place, Change]) -> None:
@@ -214,24 +215,21 @@ class PartyAttributes:
         batch = self.rules.example()
         if batch is None:
             return
-        expected = self._output_with(changes, batch)
-        if expected is not _FAILED:
-            self._compare(changes, batch, expected)
-            return
-        # What the party has left may suit only its own batch size, so the example leaves its own instead.
         assert self._start is not None
-        with trial(self._model.module):
-            self._start.restore(_plain_places(changes))
-            self._output(batch)
-            changes = self._start.changes()
-            self._compare(changes, batch, self._output_with(changes, batch))
+        with trial(self._model.module):  # The trials inside it make no copy of the weights.
+            if self._output_with(changes, batch)[0] is _FAILED:
+                # What the party has left may suit only its batch size, so the example leaves its own instead.
+                self._start.restore(_plain_places(changes))
+                self._output(batch)
+                changes = self._start.changes()
+            self._carried |= self._advancing(batch)
+            if self.rules.resets:
+                self._compare(changes, batch)
 
-    def _compare(self, changes: Mapping[Place, Change], batch: Batch, expected: object) -> None:
-        """Do the work of :meth:`_check`, given the output with all ``changes``."""
+    def _compare(self, changes: Mapping[Place, Change], batch: Batch) -> None:
+        """Keep all plain values if the outputs need them, and raise ModelError if they need more."""
         assert self.rules is not None
-        self._carried |= self._advancing(batch)
-        if not self.rules.resets:
-            return
+        expected = self._output_with(changes, batch)
         if are_close(expected, self._output_with(self._to_keep(changes), batch)):
             return
         plain = _plain_places(changes) if self.rules.keeps else set()
@@ -242,26 +240,34 @@ class PartyAttributes:
 
     def _advancing(self, batch: Batch) -> set[Place]:
         """Return the places of the plain values that differ after two equal calls, as a counter does."""
-        with trial(self._model.module) as record:
-            self._output(batch)
+        with trial(self._model.module, weights=False) as record:
+            self._output(batch, gradients=True)
             first = record.objects.changes()
-            self._output(batch)
+            self._output(batch, gradients=True)
             second = record.objects.changes()
         plain = _plain_places(first) & _plain_places(second)
         return {place for place in plain if not _are_equal(first[place].value, second[place].value)}
 
-    def _output_with(self, keep: Collection[Place], batch: Batch) -> object:
-        """Return the module's output if all attributes but those in ``keep`` are reset."""
+    def _output_with(self, keep: Collection[Place], batch: Batch) -> list[object]:
+        """Return the outputs in the present mode and in evaluation, with only the attributes in ``keep``."""
         assert self._start is not None
-        with trial(self._model.module):
-            self._start.restore(keep)
-            return self._output(batch)
+        module = self._model.module
+        outputs = []
+        for evaluates in (False, True):
+            with trial(module, weights=False):
+                self._start.restore(keep)
+                modes = {layer: layer.training for layer in module.modules()}
+                for layer in modes:  # The model's own eval() may do more, such as merging an adapter.
+                    layer.training &= not evaluates
+                outputs.append(self._output(batch))
+                for layer, training in modes.items():
+                    layer.training = training
+        return outputs
 
-    @torch.no_grad()
-    def _output(self, batch: Batch) -> object:
+    def _output(self, batch: Batch, *, gradients: bool = False) -> object:
         copied = batch.to(self._model.input_device).map(torch.clone)
         try:
-            with restored_generators(), eager_trial():
+            with torch.set_grad_enabled(gradients), restored_generators(), eager_trial():
                 output = read_output(self._model.run(copied.inputs, copied.targets))
         except Exception:
             return _FAILED

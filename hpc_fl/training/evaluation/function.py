@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from hpc_fl.core.activity import evaluating
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.forward import in_dtype_of
 from hpc_fl.core.generators import restored_generators, seeded_numpy
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import key
@@ -23,6 +22,7 @@ from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE, InitialWeights
 from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
 from hpc_fl.models.trials.set_up import drawn_at_first_call, holds_arrays
+from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executors.function import SampleCount
 from hpc_fl.training.executors.isolation import Isolation

@@ -39,6 +39,7 @@ from hpc_fl.core.forward import (
     read_by_convention,
     read_output,
 )
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import TARGET_KEYS, Batch
@@ -102,7 +103,7 @@ def find_call(
     seeks_loss = takes_targets and loss == "auto" and not as_format_14
 
     modes = {layer: layer.training for layer in module.modules()}
-    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
+    with GLOBAL_GENERATORS, restored_generators():
         module.eval()
         lazy = any(map(is_lazy, module.buffers()))  # Such buffers have no values to preserve yet.
         with nullcontext() if lazy else preserved_buffers(module):
@@ -431,7 +432,7 @@ def _output(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = re
     """Return the module's output for a copy of the batch. Every such call draws the same random numbers."""
     copied = batch.map(torch.clone)
     try:
-        with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
+        with GLOBAL_GENERATORS, restored_generators():
             with call.scoring(module):
                 output = read(call(module, copied.inputs, copied.targets))
             if call.logits_apart:
@@ -442,10 +443,6 @@ def _output(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = re
             raise
     # The forward pass itself needs gradients, so try again with them.
     return _output(module, replace(call, differentiates=True), batch, read)
-
-
-def _gpus(batch: Batch) -> list[torch.device]:
-    return list({tensor.device for tensor in batch.tensors() if tensor.is_cuda})
 
 
 def attempt(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = read_output) -> Output:

@@ -248,11 +248,19 @@ def test_all_ranks_refuse_to_guess_the_shape_of_a_functions_targets(tmp_path, en
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
-@pytest.mark.parametrize(("entry", "y"), [("arrays", X[:, :1].float()), ("rows", X[:, 0].float())])
+@pytest.mark.parametrize(
+    ("entry", "y"), [("arrays", X[:, :1].round()), ("rows", X[:, 0].round())]
+)
 def test_targets_of_one_shape_need_no_setting_and_floats_get_the_models_dtype(tmp_path, entry, y, dtype):
-    data = every_entry(X.float(), y)[entry]()
+    data = every_entry(X.float(), y.float())[entry]()
     seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=dtype))
     assert {(x.dtype, targets.dtype, targets.dim()) for x, targets in seen} == {(dtype, dtype, y.dim())}
+
+
+def test_a_16_bit_model_gets_targets_that_it_would_blur_unrounded(tmp_path):
+    data = every_entry(X.float(), 2000 + X[:, :1].float())["arrays"]()
+    seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=torch.bfloat16))
+    assert {(x.dtype, targets.dtype) for x, targets in seen} == {(torch.bfloat16, torch.float32)}
 
 
 def test_a_sites_negative_label_is_refused(tmp_path):

@@ -81,6 +81,33 @@ def caches_by_length(net, hidden):
     return hidden + net.table[: len(hidden)]
 
 
+def counts_with_gradients(net, hidden):
+    net.body.stored = hidden.detach()
+    net.steps += torch.is_grad_enabled()
+    return hidden * (1 + net.steps / 5)
+
+
+def prepares_a_child(net, hidden):
+    if not net.is_prepared:
+        net.body.table = torch.full((4,), 2.0)
+        net.is_prepared = True
+    return hidden * getattr(net.body, "table", 1.0)
+
+
+def masks_gradients(net, hidden):
+    if not net.is_prepared:
+        net.head.weight.register_hook(lambda gradient: gradient * torch.arange(4).gt(1))
+        net.is_prepared = True
+    return hidden
+
+
+def normalises(net, hidden):
+    if not net.training:
+        return hidden - net.state
+    net.state = (net.state + hidden.detach().mean(0)) / 2
+    return hidden - hidden.mean(0)
+
+
 def draws(net, hidden):
     return hidden * (1 + net.generator.random()) if net.training else hidden
 
@@ -137,6 +164,9 @@ MODELS = {
     "list": partial(Net, counts_in_a_list, log=[]),
     "phase": partial(Net, changes_phase, steps=0, phase=1),
     "cache": partial(Net, caches_by_length, length=0),
+    "counter of gradient steps": partial(Net, counts_with_gradients, steps=0),
+    "flag for a child's table": partial(Net, prepares_a_child, is_prepared=False),
+    "flag for a hook": partial(Net, masks_gradients, is_prepared=False),
     "generator": partial(Net, draws, generator=np.random.default_rng(0)),
     "old generator": partial(Net, draws, generator=np.random.RandomState(0)),
     "frozen once": partial(Net, freezes_once, is_prepared=False),
@@ -273,9 +303,10 @@ def test_a_layer_that_the_first_call_creates_trains_and_the_counter_starts_at_ze
         partial(Net, carries_in_place, state=torch.zeros(1 << 16)),
         partial(Net, carries_its_batch, state=None),
         partial(Net, caches_its_input, cache={}),
+        partial(Net, normalises, state=torch.zeros(4)),
         lambda: Net(lambda net, hidden: hidden * next(net.count), count=iter(range(1, 1000))),
     ],
-    ids=["assigned", "in place", "large", "per sample", "dictionary", "iterator"],
+    ids=["assigned", "in place", "large", "per sample", "dictionary", "read in evaluation", "iterator"],
 )
 def test_state_that_cannot_be_kept_apart_is_refused_before_the_first_round(model, tmp_path):
     with pytest.raises(ModelError, match=r"keeps (state|cache|count).*rule local"):
