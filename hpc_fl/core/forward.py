@@ -21,6 +21,9 @@ OWN_FUNCTIONS_ADVICE: Final = (
 )
 """Ends each refusal of a model's inputs or outputs."""
 
+_LOSS_NAMES: Final = ("loss", "total_loss", "loss_total", "total")
+"""The keys under which a mapping holds the whole loss, in order of preference."""
+
 Arguments = tuple[Any, ...]
 """The positional arguments of a call, followed by its :class:`Keywords` if it has any."""
 
@@ -97,7 +100,7 @@ def read_by_convention(returned: object) -> Output:
     """
     if isinstance(returned, Mapping):
         logits = returned.get("logits")
-        loss = returned.get("loss")
+        loss = next((returned[name] for name in _LOSS_NAMES if returned.get(name) is not None), None)
         if (
             loss is None
             and returned
@@ -118,6 +121,12 @@ def read_by_convention(returned: object) -> Output:
     if isinstance(loss, Tensor):
         mean = loss.mean() if loss.dim() else loss
     return Output(logits if isinstance(logits, Tensor) else None, mean)
+
+
+def count_scalars(returned: object) -> int:
+    """Return the number of scalar tensors of floats anywhere in the return value of a module."""
+    tensors = [leaf for leaf in pytree.tree_leaves(_fields_of(returned)) if isinstance(leaf, Tensor)]
+    return sum(tensor.is_floating_point() and not tensor.dim() for tensor in tensors)
 
 
 def names_logits(returned: object) -> bool:

@@ -35,6 +35,7 @@ from hpc_fl.core.forward import (
     Labelled,
     ModelCall,
     Output,
+    count_scalars,
     names_logits,
     read_by_convention,
     read_output,
@@ -69,6 +70,8 @@ _TOLERANCE: Final = 1e-4
 _NOISE: Final = 1e-6
 """The relative difference that two calls with equal arguments may have."""
 _NO_OUTPUT: Final = Output(None, None)
+_LABEL_ARGUMENTS: Final = (*TARGET_KEYS, "y_true", "gt", "ground_truth")
+_UNNAMED_SCALARS: Final = "returns scalars for its targets, but none of them is named loss"
 
 
 @torch.no_grad()
@@ -118,6 +121,8 @@ def find_call(
             elif call.label_key is not None:
                 with restored_attributes(module):
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
+                    if seeks_loss and _scalars(module, replace(call, trains_for_loss=True), batch):
+                        call = replace(call, unused_labels=_UNNAMED_SCALARS)
             elif seeks_loss:
                 with restored_attributes(module), preserved_buffers(module):
                     call = replace(call, unused_labels=_effect_of_labels(module, batch, call, candidates))
@@ -202,7 +207,7 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
     }
     required = [name for name, parameter in free.items() if parameter.default is Parameter.empty]
     # Prefer a usual name for labels, then the only argument that is still required, then ``**kwargs``.
-    known = next((name for name in (batch.target_key, *TARGET_KEYS) if name in free), None)
+    known = next((name for name in (batch.target_key, *_LABEL_ARGUMENTS) if name in free), None)
     if known is None and taken and len(required) == 1:
         return required[0]
     return known or (TARGET_KEYS[0] if _takes_any_keyword(parameters) else None)
@@ -416,12 +421,26 @@ def _effect_of_labels(
         with_labels = _output(module, labelled, batch).logits
     except Exception as error:
         return f"fails with {labelled.label_key!r} ({describe(error)})"
+    if _scalars(module, labelled, batch) > _scalars(module, call, batch):
+        return _UNNAMED_SCALARS
     without_labels = attempt(module, call, batch).logits
     if with_labels is None or without_labels is None:
         return None
     if with_labels.shape == without_labels.shape and _are_close(with_labels, without_labels):
         return None
     return f"gives another output with {labelled.label_key!r}, but no loss"
+
+
+def _scalars(module: nn.Module, call: ModelCall, batch: Batch) -> int:
+    """Return the number of scalars that the call returns, which may be the terms of a loss."""
+    counts = [0]
+
+    def count(returned: object) -> Output:
+        counts.append(count_scalars(returned))
+        return _NO_OUTPUT
+
+    attempt(module, call, batch, count)
+    return max(counts)
 
 
 def _are_close(first: Tensor, second: Tensor) -> bool:

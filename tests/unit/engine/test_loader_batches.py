@@ -248,9 +248,7 @@ def test_all_ranks_refuse_to_guess_the_shape_of_a_functions_targets(tmp_path, en
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
-@pytest.mark.parametrize(
-    ("entry", "y"), [("arrays", X[:, :1].round()), ("rows", X[:, 0].round())]
-)
+@pytest.mark.parametrize(("entry", "y"), [("arrays", X[:, :1].round()), ("rows", X[:, 0].round())])
 def test_targets_of_one_shape_need_no_setting_and_floats_get_the_models_dtype(tmp_path, entry, y, dtype):
     data = every_entry(X.float(), y.float())[entry]()
     seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=dtype))

@@ -452,3 +452,24 @@ def test_four_bit_layers_do_not_repack_their_weights_for_evaluation(tmp_path):
         return hidden
 
     train(partial(Net, repacks, support_avx512bf16_for_cpu=True), tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"output_hidden_states": True},
+        {"max_position_embeddings": 4, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}},
+    ],
+    ids=["hooks for hidden states", "dynamic rotary cache"],
+)
+def test_a_llama_that_prepares_itself_at_its_first_call_trains(options, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    sizes = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(**sizes, num_hidden_layers=1, **options)
+    tokens = torch.randint(20, (6, 8), generator=torch.Generator().manual_seed(0))
+    rows = [{"input_ids": row, "labels": row} for row in tokens]
+    data = hpc_fl.from_torch({"a": rows[:2], "b": rows[2:4]}, rows[4:])
+    trained = train(lambda: transformers.LlamaForCausalLM(config), tmp_path, sites=data)
+    assert len(trained(tokens, output_hidden_states=True).hidden_states) == 2

@@ -132,3 +132,55 @@ def test_a_stored_run_keeps_the_loss_and_the_batches_that_were_guessed(tmp_path,
 
     expected = run(tmp_path / "named", 2, loss=loss, batches="converted")
     assert torch.equal(weights(run(stored, 2)), weights(expected))
+
+
+class TwoTerms(nn.Linear):
+    """Returns ``pack(logits, cross-entropy, penalty)`` if it gets its labels."""
+
+    def __init__(self, pack):
+        super().__init__(5, int(CLASSES.max()) + 1)
+        self.pack = pack
+
+    def forward(self, x, y_true=None):
+        logits = super().forward(x)
+        if y_true is None:
+            return logits
+        return self.pack(logits, functional.cross_entropy(logits, y_true), logits.square().mean())
+
+
+class NeedsLabels(TwoTerms):
+    def forward(self, x, labels):
+        return super().forward(x, labels)
+
+
+def classes(_):
+    return ENTRIES["arrays"](CLASSES)
+
+
+@pytest.mark.parametrize(
+    "pack",
+    [
+        lambda logits, error, penalty: {"logits": logits, "total_loss": error + penalty},
+        lambda _, error, penalty: {"error": error, "penalty": penalty, "total_loss": error + penalty},
+    ],
+    ids=["beside logits", "beside its terms"],
+)
+def test_a_total_is_the_loss(tmp_path, pack):
+    result = train(tmp_path, lambda: TwoTerms(pack), classes)
+    logits = result.model(X)
+    expected = functional.cross_entropy(logits, CLASSES) + logits.square().mean()
+    assert result.loss == pytest.approx(expected.item(), rel=1e-5)
+
+
+@pytest.mark.parametrize("model", [TwoTerms, NeedsLabels])
+@pytest.mark.parametrize(
+    "pack",
+    [
+        lambda logits, error, penalty: {"logits": logits, "error": error, "penalty": penalty},
+        lambda logits, error, penalty: (logits, {"error": error, "penalty": penalty}),
+    ],
+    ids=["dictionary", "tuple"],
+)
+def test_terms_without_a_total_are_refused(tmp_path, model, pack):
+    with pytest.raises(ModelError, match="none of them is named loss"):
+        train(tmp_path, lambda: model(pack), classes)

@@ -417,7 +417,10 @@ def _probe(
     loss = config.training.loss
     if loss == "auto" and config.training.balance_classes:
         loss = "cross_entropy"
-    call = find_call(module, batch, loss, as_format_14=before.guessed_loss)
+    # An attribute that these calls leave, such as a cached length, would hide a buffer that depends on it.
+    keeps_trials = before.earlier_model or guards_model(config)
+    with nullcontext() if keeps_trials else undo.trial(module, weights=False):
+        call = find_call(module, batch, loss, as_format_14=before.guessed_loss)
     trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
     needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
     may_end_in_softmax = _takes_cross_entropy(config, trial) and not before.guessed_loss

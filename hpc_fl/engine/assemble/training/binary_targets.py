@@ -32,7 +32,8 @@ _READ_PARTIES: Final = 100
 _BATCH: Final = 32
 _BINARY: Final = {"0", "1"}
 _ADVICE: Final = (
-    "Set training.loss=bce for binary labels, cross_entropy for one-hot classes, or mse for a regression."
+    "Set training.loss=bce for binary labels, cross_entropy for logits of one-hot classes, or mse for a "
+    "regression."
 )
 
 
