@@ -5,7 +5,9 @@ A tensor of the optimiser has undone a round if all of this holds:
 1. Before the round, the model's parameter equals that tensor, rounded.
 2. The round changes the parameter.
 3. The optimiser's next step starts from the tensor's old values.
-4. At the next round, the parameter equals the tensor again.
+4. Before the second step, the tensor has replaced the round's result in the parameter. If the round has only
+   one step, that step uses the parameter's gradient. Neither holds for a personal model.
+5. At the next round, the parameter equals the tensor again.
 
 Only a sample of a few parameters is compared. A model without such tensors costs no work on its device.
 """
@@ -40,23 +42,25 @@ class _Suspect:
     Attributes:
         stepped: The entry of the optimiser's ``param_groups``. It is ``param`` for a tensor in its state.
         read: Returns the tensor, which the optimiser may have replaced.
+        part: Returns the parameter's part of ``stepped``, or of its gradient.
         old: A sample of the tensor before the round.
         new: A sample of the parameter after the round.
         is_untouched: Whether the tensor still had its old values when the first step began.
         is_stale: Whether that step has started from them.
         steps: The optimiser's steps since the round.
-        least_steps: The number of those steps from which ``is_stale`` counts.
+        drives_param: Whether the tensor takes the parameter's place in training.
     """
 
     param: Tensor
     stepped: Tensor
     read: Callable[[], object]
+    part: Callable[[Tensor], Tensor] = local_part
     old: Tensor | None = None
     new: Tensor | None = None
     is_untouched: bool = False
     is_stale: bool = False
     steps: int = 0
-    least_steps: int = 1
+    drives_param: bool = False
 
     def sample(self) -> Tensor | None:
         """Return a sample of the tensor, or None unless it can be compared with the parameter."""
@@ -103,8 +107,10 @@ class MasterWatch:
             suspect.new = _sample(suspect.param)
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Note whether the script has copied the round's result into the suspects."""
+        """Note whether the script has copied the round's result into the suspects, or the reverse."""
         for suspect in self._suspects_of(optimizer):
+            if suspect.steps == 1:
+                suspect.drives_param = _has_replaced_result(suspect)
             if suspect.steps:
                 continue
             sample = suspect.sample()
@@ -125,11 +131,11 @@ class MasterWatch:
                 continue
             if _is_plain(optimizer) and suspect.stepped is not suspect.param:
                 suspect.is_stale = True
+                suspect.drives_param = _has_gradient_of_param(suspect)
             else:
                 # Other code may adopt the model's weights inside its step, so only the result can tell. If
                 # that step is the whole round, it may rightly lead back to the old values.
                 suspect.is_stale = _has_stayed_near_old(suspect)
-                suspect.least_steps = 2
 
     def _suspects_of(self, optimizer: Optimizer) -> list[_Suspect]:
         if not self._suspects:
@@ -156,8 +162,11 @@ class MasterWatch:
                 if tensor.shape == param.shape:
                     yield _Suspect(param, tensor, partial(local_part, tensor))
                 elif local_part(tensor).shape == (shard.numel(shard.parameters),):  # One vector holds all.
-                    part = shard.split(shard.parameters, local_part(tensor))[name]
-                    yield _Suspect(param, tensor, partial(local_part, part))
+                    part = partial(self._part_of_vector, name)
+                    yield _Suspect(param, tensor, partial(part, tensor), part)
+
+    def _part_of_vector(self, name: str, vector: Tensor) -> Tensor:
+        return self._shard.split(self._shard.parameters, local_part(vector))[name]
 
     def _candidates_in_state(self, param: Tensor) -> Iterator[_Suspect]:
         for optimizer in self._optimizers:
@@ -169,7 +178,23 @@ class MasterWatch:
 
 
 def _has_undone(suspect: _Suspect) -> bool:
-    return suspect.is_stale and suspect.steps >= suspect.least_steps and suspect.equals_param()
+    return suspect.is_stale and suspect.drives_param and suspect.equals_param()
+
+
+def _has_replaced_result(suspect: _Suspect) -> bool:
+    """Return whether the parameter has left the round's result for the tensor's values."""
+    has_left = suspect.new is not None and not torch.equal(_sample(suspect.param), suspect.new)
+    return has_left and suspect.equals_param()
+
+
+def _has_gradient_of_param(suspect: _Suspect) -> bool:
+    """Return whether the tensor has the parameter's gradient, but for a loss scale that is a power of 2."""
+    of_tensor = suspect.stepped.grad
+    of_param = suspect.param.grad
+    if of_tensor is None or of_param is None or not _is_ordinary(of_tensor) or not _is_ordinary(of_param):
+        return False
+    mantissas = _sample(suspect.part(of_tensor)).double().frexp().mantissa
+    return torch.equal(mantissas, _sample(of_param).double().frexp().mantissa)
 
 
 def _has_stayed_near_old(suspect: _Suspect) -> bool:

@@ -103,7 +103,7 @@ def loss_of(model, rank):
     return (model(torch.eye(3, dtype=model.weight.dtype)).float() - 4 * rank).square().mean()
 
 
-def outcomes(make_optimizer, method, *, adopts=False, dtype=torch.bfloat16):
+def outcomes(make_optimizer, method, *, adopts=False, dtype=torch.bfloat16, steps=STEPS):
     """Train two parties, and return each one's error or final weights."""
     torch.manual_seed(0)
     initial = nn.Linear(3, 2).to(dtype)
@@ -111,17 +111,17 @@ def outcomes(make_optimizer, method, *, adopts=False, dtype=torch.bfloat16):
     def on_rank(transport):
         model = deepcopy(initial)
         optimizer = make_optimizer(model) if transport.rank else torch.optim.SGD(model.parameters(), 0.05)
-        outer = FedAvg(model, transport) if method is FedAvg else DiLoCo(model, transport, every=STEPS)
+        outer = FedAvg(model, transport) if method is FedAvg else DiLoCo(model, transport, every=steps)
         try:
-            for step in range(1, 4 * STEPS + 1):
+            for step in range(1, 4 * steps + 1):
                 model.zero_grad()
                 loss_of(model, transport.rank).backward()
                 optimizer.step()
                 if method is DiLoCo:
                     outer.step()
-                elif step % STEPS == 0:
+                elif step % steps == 0:
                     outer.round()
-                if adopts and transport.rank and step % STEPS == 0:
+                if adopts and transport.rank and step % steps == 0:
                     optimizer.adopt()
             outer.finish()
         except ModelError as error:
@@ -147,6 +147,13 @@ def test_one_partys_master_weights_raise_on_all_ranks_unless_it_follows_the_advi
     assert torch.equal(*outcomes(masters, method, adopts=True, dtype=dtype))
 
 
+@pytest.mark.parametrize("method", [FedAvg, DiLoCo])
+@pytest.mark.parametrize("masters", [Separate, Flat])
+def test_master_weights_are_found_in_rounds_of_one_step(masters, method):
+    assert "master weights" in outcomes(masters, method, steps=1)[0]
+    assert torch.equal(*outcomes(masters, method, adopts=True, steps=1))
+
+
 def test_master_weights_are_found_although_their_optimiser_is_gone():
     assert "master weights" in outcomes(NewOptimizer, FedAvg)[0]
 
@@ -157,18 +164,25 @@ def test_an_optimiser_that_starts_from_the_rounds_result_is_not_refused(healthy,
     assert torch.equal(*outcomes(healthy, method))
 
 
-def test_a_personal_model_that_is_only_copied_for_averaging_is_not_refused():
+@pytest.mark.parametrize("steps", [1, 3])
+@pytest.mark.parametrize(("dtype", "pull"), [(torch.float32, 0), (torch.float32, 1), (torch.bfloat16, 0)])
+def test_a_personal_model_that_is_only_copied_for_averaging_is_not_refused(dtype, pull, steps):
     initial = nn.Linear(3, 2)
 
     def on_rank(transport):
-        shared = deepcopy(initial)
+        shared = deepcopy(initial).to(dtype)
         personal = deepcopy(initial)
         optimizer = torch.optim.SGD(personal.parameters(), 0.05)
         federation = FedAvg(shared, transport)
         for _ in range(4):
-            optimizer.zero_grad()
-            loss_of(personal, transport.rank).backward()
-            optimizer.step()
+            for _ in range(steps):
+                optimizer.zero_grad()
+                loss = loss_of(personal, transport.rank)
+                if pull:  # The shared model gets gradients too.
+                    pairs = zip(personal.parameters(), shared.parameters(), strict=True)
+                    loss = loss + sum((first - second).square().sum() for first, second in pairs)
+                loss.backward()
+                optimizer.step()
             shared.load_state_dict(personal.state_dict())
             federation.round()
         return shared.weight
