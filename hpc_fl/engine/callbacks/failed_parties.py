@@ -62,8 +62,8 @@ class FailedPartyLimit(Callback):
         noun = "party" if len(self._failed_parties) == 1 else "parties"
         names = listed(map(self.name_of, self._failed_parties))
         return (
-            f"the updates of {noun} {names} were not finite {self.limit} times in a row (max_failed_rounds), "
-            "so the model does not learn from those samples. Remove or fill any NaN or infinity in them. If "
-            "there is none, lower training.optimizer.lr or set training.clip_norm. "
+            f"the update or loss of {noun} {names} was not finite {self.limit} times in a row "
+            "(max_failed_rounds), so the model does not learn from those samples. Remove or fill any NaN or "
+            "infinity in them. If there is none, lower training.optimizer.lr or set training.clip_norm. "
             f"{self.how_to_accept}"
         )

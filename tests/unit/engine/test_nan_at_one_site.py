@@ -91,7 +91,7 @@ SPOILT = SITES | {"south": [*ROWS[:3], (torch.tensor([math.nan, 0.0]), 1)]}
 
 @pytest.mark.parametrize("settings", [[], ["exchange.topology=ring"], ["exchange.codec=fourbit"]])
 def test_a_party_that_is_never_finite_ends_the_run_after_a_checkpoint(settings, tmp_path):
-    with pytest.raises(HpcFlError, match=r"party south were not finite 3 times.*non_finite_parties"):
+    with pytest.raises(HpcFlError, match=r"update or loss of party south .* 3 times.*non_finite_parties"):
         train(tmp_path, *settings, sites=SPOILT)
     assert layout.rounds(tmp_path / "checkpoints") == [3]
     result = train(tmp_path, *settings, "accept=[non_finite_parties]", sites=SPOILT, resume=True)
