@@ -78,7 +78,7 @@ def files(
         prepare: "auto" has all sites fit a preprocessing for text, dates and missing values together (see
             :mod:`hpc_fl.tables.preprocessing.prepare`). None does so only where a table holds more than
             numbers, has a column that is named like the identifier that it seems to be, or there are several
-            targets. A run then scales other tables for a built-in model, and numbers their class codes.
+            targets. For a built-in model, a run then scales other tables, and numbers their class codes.
             "none" uses the numbers as they are.
         least: The number of a site's people who must have a category before other sites learn of it.
         id: The column by which sites with different columns match their rows (see

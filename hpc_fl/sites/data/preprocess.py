@@ -38,6 +38,7 @@ from hpc_fl.tables.preprocessing.declared import common_declaration
 from hpc_fl.tables.preprocessing.plain import PlainFit, PlainTables
 from hpc_fl.tables.preprocessing.prepare import FITTED
 from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
+from hpc_fl.tables.readers.names import column_key
 
 Loaded = data.Dataset | data.LocalData
 _AS_READ, _TO_FIT, _DECLARED = range(3)
@@ -152,9 +153,18 @@ def _compare_numbers(
     columns_by_rank = allgather_json(declare(transport, COLUMN_NAMES), local_columns)
     # A rank without tables takes part in the sums under another rank's column names.
     columns = local_columns or next(names for names in columns_by_rank if len(names) == width)
-    tables = {name: party.train.rows(np.arange(len(party.train))) for name, party in loaded.parties.items()}
+    tables = {}
+    for name, party in loaded.parties.items():
+        x, y = party.train.rows(np.arange(len(party.train)))
+        tables[name] = x, y.reshape(-1)  # The targets of a regression are (n, 1).
     warnings = numeric_warnings(columns, tables, _target_name(config, loaded), _sites(config, transport))
+    # Similar names rule out a fit, and all ranks must know that.
+    columns = next(filter(_has_similar_names, columns_by_rank), columns)
     return replace(loaded, notes=tuple(dict.fromkeys((*loaded.notes, *warnings)))), columns
+
+
+def _has_similar_names(columns: Sequence[str]) -> bool:
+    return len({*map(column_key, columns)}) < len(columns)
 
 
 def _target_name(config: Config, loaded: data.LocalData) -> str:
@@ -177,41 +187,52 @@ def _preprocess_plain(
     if loaded.plain is None and not compared_columns:
         return loaded, None
     is_alone = not config.data.local or transport.size == 1
-    if obstacle := _why_not_fitted(config, has_sums=is_alone or bool(compared_columns)):
+    columns = next(iter(loaded.parties.values())).columns if is_alone else compared_columns
+    if obstacle := _why_not_fitted(config, columns):
         if loaded.plain is not None and not own_model:
             _require_near_zero(loaded.plain, obstacle)
             require_dense_labels(config, loaded)
         return loaded, None
 
     if is_alone:
-        columns: Sequence[str] = next(iter(loaded.parties.values())).columns
         sites = ONE_SITE
         any_site = AnySite(solo(), secure=False)
     else:
-        columns = compared_columns
         sites = _sites(config, transport)
         any_site = AnySite(transport, secure=config.exchange.secure is not None)
     fit = PlainFit(loaded, columns, _target_name(config, loaded), sites, any_site)
 
     loss = config.training.loss
-    recipe: Preprocessor | None = None
-    if not own_model:
-        loaded, recipe = fit.standardised(labels_are_numbers=loss in LOSSES_OF_NUMBERS)
-    elif loss in ("auto", "cross_entropy") and config.training.local is None:  # Labels are then classes.
-        loaded, recipe = fit.with_numbered_codes()
-    return loaded, recipe and replace(recipe, rules=_configured_rules(config))
+    if own_model:
+        if loss in ("auto", "cross_entropy") and config.training.local is None:  # Labels are then classes.
+            fit.require_indices(any_site.maximum(loaded.classes or 0))
+        return loaded, None
+
+    loaded, recipe = fit.standardised(labels_are_numbers=loss in LOSSES_OF_NUMBERS)
+    if recipe.task == "regression" and config.stop is not None and config.stop.loss is not None:
+        raise ConfigError(
+            f"stop.loss: got {config.stop.loss}, but the run would standardise the target, and so change the "
+            "loss. Set data.prepare=none if you mean the target's own units, or data.prepare=auto if you "
+            "mean the loss of the standardised target."
+        )
+    return loaded, replace(recipe, rules=_configured_rules(config))
 
 
-def _why_not_fitted(config: Config, *, has_sums: bool) -> str:
-    """Return why nothing may be fitted to tables of numbers unless the user asks for it, or ""."""
+def _why_not_fitted(config: Config, columns: Sequence[str]) -> str:
+    """Return why nothing may be fitted to tables of numbers unless the user asks for it, or "".
+
+    ``columns`` are the features whose sums are at hand.
+    """
     if is_private(config):
         return "their means and standard deviations would have no noise"
     if config.data.online:
         return "data.online excludes a fitted preprocessing"
     if config.strategy.options().get("shared"):
         return "the samples of strategy.shared would not be scaled"
-    if not has_sums:
+    if not columns:
         return "this site would have to send its column sums (data.prepare=auto at all sites allows that)"
+    if _has_similar_names(columns):
+        return "two columns have the same name but for its case (rename one of them)"
     return ""
 
 

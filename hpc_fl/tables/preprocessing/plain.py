@@ -1,7 +1,8 @@
 """The preprocessing of plain tables, which hold only numbers: standardised columns and numbered classes.
 
 Unlike the fit of :mod:`hpc_fl.tables.preprocessing.prepare`, it keeps every column, and needs only the sums
-with which the sites compare such tables in any case. Labels are shared only if they may be codes.
+with which the sites compare such tables in any case. Labels are shared only if they may be codes, and never
+under secure aggregation.
 """
 
 from __future__ import annotations
@@ -22,8 +23,17 @@ from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.preprocessing.preprocessor import Feature, Preprocessor
 from hpc_fl.tables.preprocessing.profile import Moments
 
-_IF_INDICES: Final = "If they are the indices of the model's outputs, set data.classes"
-_STANDARDISED: Final = "the numbers are standardised; data.prepare=none uses them as they are"
+_IF_INDICES: Final = "If they are the indices of the model's outputs, set data.classes to their number"
+_IF_CODES: Final = (
+    "To number them 0, 1, 2, ... and scale the features, set data.prepare=auto, or list the labels in "
+    "data.categories and the features in data.ranges"
+)
+_STANDARDISED: Final = (
+    "the numbers are standardised, so the model expects scaled rows: predict with hpc-fl apply, or scale "
+    "them by the run folder's preparation.json. data.prepare=none uses the numbers as they are"
+)
+_PLAUSIBLE_CLASSES: Final = 100
+"""So many classes may have samples, however few rows there are."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +55,8 @@ class PlainTables:
 
 class Flags(Protocol):
     """Collectives that show what holds at any site, but not at which."""
+
+    secure: bool
 
     def __call__(self, flags: Sequence[bool]) -> NDArray[np.bool_]:
         """Return where any site's flag is set."""
@@ -86,10 +98,16 @@ class PlainFit:
             labels_are_numbers: Whether the loss takes each label as a number, so that it must stay as it is.
         """
         classes = self.any_site.maximum(self.loaded.classes or 0)
-        recipe = self._unchanged(classes)
-        tables = self._read(recipe)
+        recipe = Preprocessor(
+            tuple(Feature(name, "number") for name in self.columns),
+            Feature(self.target, "number"),
+            "classification" if classes else "regression",
+            plain=True,
+        )
+        plain: PlainTables | None = self.loaded.plain
+        tables = RawSiteTables(self.loaded.name, {}) if plain is None else plain.read(recipe)
         if classes and not labels_are_numbers:
-            codes = self._codes(lambda: tables, renumbers_offsets=True)
+            codes = self._codes(tables, classes)
             recipe = self._with_codes(recipe, codes) if codes else self._with_classes(recipe, range(classes))
 
         profiles = [
@@ -102,49 +120,50 @@ class PlainFit:
                 (*recipe.features, recipe.target), moments.count, moments.mean, moments.deviation, strict=True
             )
         )
-        recipe = replace(
-            recipe,
-            features=tuple(features),
-            target=recipe.target if classes else target,
-            remarks=(_STANDARDISED, *recipe.remarks),
-        )
-        plain = self.loaded.plain
+        recipe = replace(recipe, features=tuple(features), remarks=(_STANDARDISED, *recipe.remarks))
+        if not classes:
+            units = (
+                "the model's outputs, the loss and your own metrics are those of the standardised target, "
+                f"({self.target!r} - {target.mean:.6g}) / {target.deviation:.6g}"
+            )
+            recipe = replace(recipe, target=target, remarks=(*recipe.remarks, units))
+
         outdated = None if plain is None else scale_warning(plain.large)
-        return self._samples(tables, recipe, [note for note in self.loaded.notes if note != outdated]), recipe
+        notes = [note for note in self.loaded.notes if note != outdated]
+        return replace(tables.samples(recipe), notes=(*notes, *recipe.remarks)), recipe
 
-    def with_numbered_codes(self) -> tuple[LocalData, Preprocessor | None]:
-        """Number sparse class codes, and leave all other values as they are (collective)."""
-        recipe = self._unchanged(classes=1)
-        codes = self._codes(lambda: self._read(recipe), renumbers_offsets=False)
-        if not codes:
-            return self.loaded, None
-        recipe = self._with_codes(recipe, codes)
-        return self._samples(self._read(recipe), recipe, self.loaded.notes), recipe
+    def require_indices(self, classes: int) -> None:
+        """Raise DataError unless some site's labels begin at 0 or 1, or are dense (collective)."""
+        are_indices = self._begins_low() or not are_sparse(classes - 1, len(self._labels()))
+        if classes and not self.any_site([are_indices])[0]:
+            raise self._ambiguous_labels(classes)
 
-    def _unchanged(self, classes: int) -> Preprocessor:
-        """Return the preprocessing that changes no value. Without ``classes``, the task is a regression."""
-        features = tuple(Feature(name, "number") for name in self.columns)
-        target = Feature(self.target, "number")
-        return Preprocessor(features, target, "classification" if classes else "regression", plain=True)
+    def _ambiguous_labels(self, classes: int) -> DataError:
+        return DataError(
+            f"target {self.target!r} has few labels, up to {classes - 1}, which may be codes. {_IF_INDICES}. "
+            f"{_IF_CODES}. For numbers to estimate, set data.task=regression."
+        )
 
-    def _read(self, recipe: Preprocessor) -> RawSiteTables:
-        plain: PlainTables | None = self.loaded.plain
-        return RawSiteTables(self.loaded.name, {}) if plain is None else plain.read(recipe)
+    def _labels(self) -> Sequence[int]:
+        return [] if self.loaded.plain is None else self.loaded.plain.labels
 
-    def _codes(self, read: Callable[[], RawSiteTables], *, renumbers_offsets: bool) -> list[int]:
-        """Return the labels of all sites if they are codes, and nothing if they are indices (collective).
+    def _begins_low(self) -> bool:
+        """Return whether this site's labels begin at 0 or 1, as they do if it sets ``data.classes``."""
+        labels = self._labels()
+        return labels[0] <= 1 if labels else bool(self.loaded.classes)
 
-        Sparse labels are codes. With ``renumbers_offsets``, so are labels that begin above 1.
-        """
-        labels: Sequence[int] = [] if self.loaded.plain is None else self.loaded.plain.labels
-        is_sparse = bool(labels) and are_sparse(labels[-1], len(labels))
-        begins_low = labels[0] <= 1 if labels else bool(self.loaded.classes)
-        any_sparse, any_low = self.any_site([is_sparse, begins_low])
-        if not any_sparse and (any_low or not renumbers_offsets):
+    def _codes(self, tables: RawSiteTables, classes: int) -> list[int]:
+        """Return the labels of all sites if they are codes, and nothing if they are indices (collective)."""
+        labels = self._labels()
+        site_rows = sum(len(table.target.values) for table in tables.tables.values())
+        rows = int(self.sites.sum(np.array([site_rows], np.int64))[0])
+        if self.any_site.secure or self.any_site([self._begins_low()])[0]:
+            self.require_indices(classes)
+            # One large code beside a 0 would give the model far more outputs than there are rows.
+            if are_sparse(classes - 1, max(rows, _PLAUSIBLE_CLASSES)) and self.any_site([bool(labels)])[0]:
+                raise self._ambiguous_labels(classes)
             return []
 
-        # A site may have few of many classes, so only the labels of all sites decide.
-        tables = read()
         if self.sites.several and labels:
             try:
                 tables.require_shareable_classes()
@@ -152,10 +171,7 @@ class PlainFit:
                 raise DataError(f"{error}. {_IF_INDICES}") from error
         codes = sorted(int(code) for (code,) in self.sites.union((label,) for label in labels))
         if not are_sparse(codes[-1], len(codes)):
-            return codes if renumbers_offsets and not any_low and len(codes) > 1 else []
-
-        site_rows = sum(len(table.target.values) for table in tables.tables.values())
-        rows = int(self.sites.sum(np.array([site_rows], np.int64))[0])
+            return codes if len(codes) > 1 else []
         if are_measurements(len(codes), rows):
             raise DataError(
                 f"target {self.target!r} has {len(codes)} different values in {rows} rows, which are no "
@@ -170,6 +186,3 @@ class PlainFit:
     def _with_codes(self, recipe: Preprocessor, codes: Sequence[int]) -> Preprocessor:
         recipe = self._with_classes(recipe, codes)
         return replace(recipe, remarks=(f"classes of {self.target!r}: {few(recipe.target.words, 20)}",))
-
-    def _samples(self, tables: RawSiteTables, recipe: Preprocessor, notes: Sequence[str]) -> LocalData:
-        return replace(tables.samples(recipe), notes=(*notes, *recipe.remarks))

@@ -218,6 +218,8 @@ class RawSiteTables:
             if not len(rows):
                 return None
             y = recipe.y(*(target.rows(rows) for target in table.targets))
+            if recipe.plain and recipe.task == "regression":
+                y = y[:, None]  # The user's functions get (b, 1), whether or not the numbers are scaled.
             return ArraySource(recipe.x(table, rows), y, people=None if people is None else people[rows])
 
         parties = {}

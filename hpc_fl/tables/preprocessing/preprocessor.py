@@ -236,7 +236,7 @@ class Preprocessor:
                     words = [text.words[int(code)] for code in dict.fromkeys(text.values[unknown].tolist())]
                     unknown_text = f"categories that the model does not know: {few(words)}"
                     yield f"warning: {feature.name!r}: {unknown.sum()} rows have {unknown_text}"
-            elif feature.count or not self.plain:  # Otherwise no mean was fitted.
+            else:
                 values = np.sort(column.values[filled])
                 median = (values[len(values) // 2] + values[(len(values) - 1) // 2]) / 2
                 if abs(median - feature.mean) > _OUTLIER_STDS * feature.deviation:

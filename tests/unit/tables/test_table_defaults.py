@@ -1,6 +1,7 @@
 """With default settings, tables are scaled, codes are classes, files are parties, and no test row trains."""
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from hpc_fl.sites.export.apply import score
 
 CODES = (4019, 25000, 195967001)
 NOISE = {"dp": {"norm": 1.0, "multiplier": 1.0}}
+SECURE = {"exchange": {"secure": {}}}
 
 
 def patients(seed: int, labels: Any = (0, 1), rows: int = 40) -> dict[str, Any]:
@@ -82,25 +84,40 @@ def test_files_train_as_fedavg_on_standardised_columns(tmp_path: Path, more: Any
     assert np.allclose(predicted, logits(new).softmax(1).detach(), atol=1e-5)
 
 
-def test_an_own_model_gets_the_numbers_as_they_are_and_codes_as_classes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("labels", [(3, 5, 8), (0, 42), (1, 42)])
+def test_an_own_model_gets_the_numbers_and_labels_as_they_are(tmp_path: Path, labels: Any) -> None:
     seen = []
 
-    def make(width: int) -> Linear:
-        model = Linear(1, width)
+    def make() -> Linear:
+        model = Linear(1, 50)
         model.register_forward_pre_hook(lambda _, args: seen.append(float(args[0].max())))
         return model
 
-    for labels, width in (((3, 5, 8), 10), (CODES, 3)):
-        seen.clear()
-        data = {"train": write(tmp_path / "a.csv", **patients(0, labels)), "features": ["age"], "local": True}
-        result = train(tmp_path / str(width), data, model=lambda width=width: make(width))
-        assert max(seen) > 60
-        assert RunDir(result.run_dir).recipe.exists() == (labels == CODES)
+    data = {"train": write(tmp_path / "a.csv", **patients(0, labels)), "features": ["age"], "local": True}
+    result = train(tmp_path / "run", data, model=make)
+    assert max(seen) > 60
+    assert not RunDir(result.run_dir).recipe.exists()
+
+
+def test_an_own_model_with_codes_needs_a_setting(tmp_path: Path) -> None:
+    x = torch.tensor([-1.0, 1.0] * 20)
+    data = {"train": write(tmp_path / "a.csv", x=x.tolist(), died=[17, 42] * 20), "local": True}
+    with pytest.raises(DataError, match=r"'died'.*data\.classes.*data\.prepare=auto.*data\.categories"):
+        train(tmp_path / "refused", data, model=lambda: Linear(1, 50))
+    declared = {"ranges": {"x": [-1, 1]}, "categories": {"died": [17, 42]}}
+    for name, advice, rows, width, predicted in (
+        ("kept", {"classes": 50}, x[:2, None], 50, [17, 42]),
+        ("fitted", {"prepare": "auto"}, x[:2, None], 2, [0, 1]),
+        ("declared", declared, torch.tensor([[-1.0, 0], [1, 0]]), 2, [0, 1]),
+    ):
+        make = partial(Linear, rows.shape[1], width)
+        result = train(tmp_path / name, data | advice, model=make, rounds=10, training={"steps": 5})
+        assert result.model(rows).argmax(1).tolist() == predicted
 
 
 @pytest.mark.parametrize(
     ("labels", "classes"),
-    [(CODES, CODES), ((0, 4019), (0, 4019)), ((2, 4), (2, 4)), ((1, 2, 3), range(4)), ((0, 1, 5), range(6))],
+    [(CODES, CODES), ((0, 99), range(100)), ((2, 4), (2, 4)), ((1, 2, 3), range(4)), ((0, 1, 5), range(6))],
 )
 def test_codes_become_classes_and_indices_stay(tmp_path: Path, labels: Any, classes: Any) -> None:
     path = write(tmp_path / "a.csv", **patients(0, labels))
@@ -111,10 +128,23 @@ def test_codes_become_classes_and_indices_stay(tmp_path: Path, labels: Any, clas
     assert shown.exit_code == 0
 
 
-@pytest.mark.parametrize("more", [{}, {"exchange": {"secure": {}}}])
+def test_a_huge_label_beside_zero_needs_a_setting(tmp_path: Path) -> None:
+    data = {"train": write(tmp_path / "a.csv", **patients(0, (0, 4019))), "local": True}
+    with pytest.raises(DataError, match=r"up to 4019.*data\.classes.*data\.prepare=auto"):
+        train(tmp_path / "refused", data)
+    assert outputs(train(tmp_path / "kept", data | {"classes": 4020})) == 4020
+    assert outputs(train(tmp_path / "numbered", data | {"prepare": "auto"})) == 2
+
+
 @pytest.mark.parametrize(
-    ("by_site", "classes"),
-    [((CODES[:2], CODES[1:], CODES[:1]), 3), (((1, 2), (7, 8), (2, 7)), 9), (((1, 2), (3, 4), (2, 30)), 31)],
+    ("by_site", "classes", "more"),
+    [
+        ((CODES[:2], CODES[1:], CODES[:1]), 3, {}),
+        (((2, 4), (2, 4), (2,)), 5, SECURE),
+        (((1, 2), (7, 8), (2, 7)), 9, SECURE),
+        (((0, 1), (0, 71), (0, 38)), 72, SECURE),
+        ((range(40), range(2, 200, 13), (38,)), 198, {}),
+    ],
 )
 def test_the_labels_of_all_sites_decide(tmp_path: Path, by_site: Any, classes: int, more: Any) -> None:
     tables = [write(tmp_path / f"s{n}.csv", **patients(n, labels)) for n, labels in enumerate(by_site)]
@@ -122,6 +152,85 @@ def test_the_labels_of_all_sites_decide(tmp_path: Path, by_site: Any, classes: i
     assert {rank.parties.dataset.classes for rank in ranks} == {classes}
     assert len({rank.parties.recipe for rank in ranks}) == 1
     assert ranks[0].parties.recipe.features[0].mean == pytest.approx(60, abs=5)
+
+
+@pytest.mark.parametrize("more", [{}, SECURE])
+def test_one_sites_few_labels_stay_indices_of_an_own_model(tmp_path: Path, more: Any) -> None:
+    by_site = (range(2, 200, 5), range(2, 200, 13), (38,))
+    tables = [write(tmp_path / f"s{n}.csv", **patients(n, labels)) for n, labels in enumerate(by_site)]
+    model = {"name": "torch.nn:Linear", "args": {"in_features": 1, "out_features": 200}}
+    ranks = sessions(tmp_path, tables, {"features": ["small"]}, model=model, **more)
+    assert {(rank.parties.dataset.classes, rank.parties.recipe) for rank in ranks} == {(198, None)}
+
+
+def test_secure_aggregation_shares_no_codes_unasked(tmp_path: Path) -> None:
+    tables = [write(tmp_path / f"s{n}.csv", **patients(n, (17, 42 + n))) for n in range(3)]
+    data = {"features": ["age"]}
+    with pytest.raises(DataError, match=r"data\.classes.*data\.categories"):
+        sessions(tmp_path / "refused", tables, data, **SECURE)
+    declared = {"ranges": {"age": [0, 120]}, "categories": {"died": [17, 42, 43, 44]}}
+    for advice, classes in (({"classes": 45}, 45), (declared, 4)):
+        ranks = sessions(tmp_path / str(classes), tables, data | advice, **SECURE)
+        assert ranks[0].parties.dataset.classes == classes
+
+
+def line(folder: Path, seed: int = 0) -> dict[str, Any]:
+    """Write a table whose target is 5 x + 2, and return its data keys."""
+    x = np.random.default_rng(seed).normal(3, 1, 40).round(3)
+    return {"train": write(folder / f"{seed}.csv", x=x, died=5 * x + 2), "task": "regression", "local": True}
+
+
+@pytest.mark.parametrize("batches", [None, "loader"])
+def test_a_scaled_regression_keeps_its_targets_shape_and_predicts_as_documented(
+    tmp_path: Path, batches: str | None
+) -> None:
+    def local(model: Any, loader: Any, _: Any) -> None:
+        optimizer = torch.optim.SGD(model.parameters(), 0.2)
+        for x, y in loader:
+            assert y.shape == (len(x), 1)
+            optimizer.zero_grad()
+            torch.nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+
+    tree = {
+        "rounds": 4,
+        "model": "logistic",
+        "training": {"batches": batches, "steps": 8},
+        "telemetry": QUIET,
+    }
+    config = hpc_fl.make_config(tree | {"data": {"name": "files", "target": "died", **line(tmp_path)}})
+    result = hpc_fl.train(config, local=local, run_dir=tmp_path / "run")
+
+    rows = torch.tensor([[2.0], [4.0]])
+    manual = (Path(hpc_fl.__file__).parents[1] / "docs/sites/tables.md").read_text()
+    names = {"json": json, "torch": torch, "result": result, "rows": rows}
+    exec(manual.split("```python")[1].split("```")[0], names)
+    assert names["predictions"].flatten().tolist() == pytest.approx([12, 22], abs=0.01)
+    new = write(tmp_path / "new.csv", x=[2.0, 4.0])
+    output = tmp_path / "predictions.csv"
+    assert CliRunner().invoke(app, ["apply", str(result.run_dir), new, "-o", str(output)]).exit_code == 0
+    assert np.loadtxt(output, delimiter=",", skiprows=1)[:, 1] == pytest.approx([12, 22], abs=0.01)
+
+
+def test_a_target_loss_needs_its_units(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"stop\.loss.*data\.prepare=none.*data\.prepare=auto"):
+        train(tmp_path / "refused", line(tmp_path), stop={"loss": 0.5})
+    for prepare in ("none", "auto"):
+        result = train(tmp_path / prepare, line(tmp_path) | {"prepare": prepare}, stop={"loss": 0.5})
+        assert RunDir(result.run_dir).recipe.exists() == (prepare == "auto")
+
+
+def test_sites_train_a_regression_on_tables_of_numbers(tmp_path: Path) -> None:
+    tables = [line(tmp_path, seed)["train"] for seed in range(2)]
+    sessions(tmp_path, [None, *tables], {"task": "regression"}, rounds=20)
+    record = json.loads((tmp_path / "rank0/metrics.jsonl").read_text().splitlines()[-1])
+    assert record["loss"] < 0.01
+
+
+def test_columns_that_differ_only_in_case_train_unscaled(tmp_path: Path) -> None:
+    lower, upper = np.random.default_rng(0).normal(size=(2, 80)).round(3)
+    path = write(tmp_path / "a.csv", x=lower, X=upper, died=(lower > upper).astype(int))
+    assert train(tmp_path / "run", {"train": path, "local": True}, rounds=20).accuracy > 0.8
 
 
 def test_sites_send_no_labels_that_are_indices(tmp_path: Path) -> None:
