@@ -225,6 +225,7 @@ def test_sites_train_a_regression_on_tables_of_numbers(tmp_path: Path) -> None:
     sessions(tmp_path, [None, *tables], {"task": "regression"}, rounds=20)
     record = json.loads((tmp_path / "rank0/metrics.jsonl").read_text().splitlines()[-1])
     assert record["loss"] < 0.01
+    assert not {"rmse", "r2"} & record.keys()
 
 
 def test_columns_that_differ_only_in_case_train_unscaled(tmp_path: Path) -> None:

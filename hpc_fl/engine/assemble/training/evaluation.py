@@ -250,7 +250,9 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
     call = context.model.call
     targets: Sequence[Target] = ()
     if call.plain or (call.logits_apart and call.task is not None):  # These scores call the model on x alone.
-        targets = targets_of(context.parties.recipe, standard_loss(context.work.loss))
+        recipe = context.parties.recipe
+        if not (context.config.data.local and recipe and recipe.plain):  # Sites send no score unasked.
+            targets = targets_of(recipe, standard_loss(context.work.loss))
     if not strategy.is_of_family("ensemble"):
         return make_evaluator(Evaluator, context, metrics, targets=targets)
     if context.parties.test is None:
