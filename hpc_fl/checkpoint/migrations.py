@@ -343,8 +343,10 @@ class From14(Migration):
             _add_missing(data, encoding=None)
         # The user's functions got converted batches unless the key was set.
         training = tree.get("training") or {}
-        has_function = training.get("local") or (tree.get("evaluate") or {}).get("function")
-        if has_function and training.get("batches") is None:
+        evaluate = tree.get("evaluate") or {}
+        if not (isinstance(training, dict) and isinstance(evaluate, dict)):
+            return  # The validation explains it.
+        if (training.get("local") or evaluate.get("function")) and training.get("batches") is None:
             tree["training"] = training | {"batches": "converted"}
 
 

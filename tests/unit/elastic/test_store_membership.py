@@ -25,6 +25,7 @@ from hpc_fl.elastic.membership.base import RunEndedError
 from hpc_fl.elastic.membership.coordinator import Coordinator
 from hpc_fl.elastic.membership.worker import StoreMembership
 from hpc_fl.elastic.replicas import Replicas
+from hpc_fl.engine.session.stopped import STOPS
 from hpc_fl.errors import ConfigError, DeadRanksError
 
 LIMIT = 120
@@ -239,6 +240,7 @@ def test_only_a_joiner_with_the_runs_model_data_and_configuration_trains(stack, 
     rounds = results[0].outcome.rounds_done
     assert [record["round"] for record in read_jsonl(folder / "metrics.jsonl")] == [*range(1, rounds + 1)]
     assert not (folder / "elastic.json").exists()
+    STOPS.clear()  # After a signal, a process starts no other run.
     alone = hpc_fl.train(hpc_fl.make_config(tree | {"rounds": rounds}), run_dir=tmp_path / "alone", **objects)
     for result in results:
         torch.testing.assert_close(result.model.state_dict(), alone.model.state_dict(), rtol=0, atol=1e-4)

@@ -61,7 +61,7 @@ def test_a_run_keeps_its_number_and_says_if_its_devices_wait(batch_size, stored,
         "model": {"name": "mlp", "hidden": [4] * 4},
         "training": {"steps": 1, "batch_size": batch_size},
     }
-    run(solo(), tmp_path, rounds=1, parallel={"stages": 4, "microbatches": stored}, **settings)
+    run(solo(), tmp_path, rounds=1, parallel={"stages": 4, "trace": True, "microbatches": stored}, **settings)
     resumed = run(solo(), tmp_path, resume=True, rounds=2, parallel={"stages": 4}, **settings)
     assert resumed.context.stages.plan.options.microbatches == expected
     assert ("4 devices wait for about 4" in (tmp_path / "events.jsonl").read_text()) == (expected == 4)

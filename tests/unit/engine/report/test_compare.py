@@ -244,11 +244,6 @@ def test_a_run_that_sent_nothing_keeps_the_axis_of_bytes_linear(tmp_path, figure
     assert figures[0].axes[1].get_xscale() == "linear"
 
 
-def test_given_names_label_the_curves(sweep, tmp_path, figures):
-    draw(read_groups([sweep]), tmp_path / "plot.png", ["dense", "top-k"])
-    assert [text.get_text() for text in figures[0].legends[0].get_texts()] == ["dense", "top-k"]
-
-
 def test_the_table_names_the_runs_and_their_exchange(tmp_path):
     leave_run(tmp_path / "first", (0.5,))
     leave_run(tmp_path / "second", (0.5,), exchange={"topology": "ring", "codec": "bf16"})

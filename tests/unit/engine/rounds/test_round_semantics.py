@@ -43,6 +43,7 @@ def constant_session(folder, sizes, targets, lr=0.5, training=None, **tree):
     x = np.zeros((len(groups), 1), np.float32)
     y = np.float32(targets)[groups]
     training = {"steps": 1, "batch_size": 8, "executor": "loop", "optimizer": {"lr": lr}, **(training or {})}
+    training.setdefault("loss", "mse")
     return session_of(folder, x, y, groups, Constant, training=training, **tree)
 
 
