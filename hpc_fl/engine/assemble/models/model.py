@@ -63,7 +63,7 @@ from hpc_fl.models.deferred import (
     start_lending,
 )
 from hpc_fl.models.frozen_norms import hold_frozen_norms
-from hpc_fl.models.hub_kernels import disable_hub_kernels
+from hpc_fl.models.hub_kernels import disable_hub_kernels, fetch_hub_kernels
 from hpc_fl.models.trials import undo
 from hpc_fl.models.trials.forward import (
     TrialResult,
@@ -386,10 +386,14 @@ def _try_module(
         return probe()
 
     with undo.trial(module) as record:
+        # What a change of mode sets, such as the kernels of transformers, is no trace of a call.
+        fetch_hub_kernels(module)
+        module.train(module.training)
+        follow_mode = {place for place in record.objects.changes() if place.key != "requires_grad"}
         built = probe()
         overwrites_inputs = copies_inputs(module)
         frozen_in_trial = _frozen_names(module)
-        sets_attributes = bool(record.objects.changes())
+        sets_attributes = bool(record.objects.changes().keys() - follow_mode)
         has_changed = sets_attributes or bool(record.tensors.changed().keys() - built.trial.changing)
     if overwrites_inputs:
         give_copies_of_inputs(module)
