@@ -154,7 +154,10 @@ def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
     Those that need torchrun are in test_ddp_examples and test_islands. Flower's app does not use hpc_fl.
     """
     make_pretrained(tmp_path / "model")
+    tickets = [f"{('film', 'awful')[row % 2]},{row % 2},{'abc'[row % 3]}\n" for row in range(60)]
+    (tmp_path / "tickets.csv").write_text("".join(["text,label,site\n", *tickets]))
     arguments = {
+        "text_classes.py": [f",tickets.csv,--model,{tmp_path / 'model'},--set,rounds=1"],
         "per_step_gossip.py": ["", ",allreduce"],
         "pretrained.py": [f",{tmp_path / 'model'}"],
         "language.py": [",".join(["", *instruction_example.prepare(tmp_path)])],
@@ -172,9 +175,11 @@ def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
     output = start([str(RELEASED / "run_examples.py"), *calls], tmp_path, ranks=1)
     accuracies = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
     assert accuracies.keys() >= {call for call in calls if "per_step" in call}, output
-    assert all(float(accuracy) > 0.8 for call, accuracy in accuracies.items() if "language" not in call), (
-        output
-    )
+    assert re.search(r"text_classes.*test loss \S+ -> ", output), output
+    # These two start from a tiny model with random weights, and train only briefly.
+    brief = ("language", "text_classes")
+    learned = [accuracy for call, accuracy in accuracies.items() if not any(name in call for name in brief)]
+    assert all(float(accuracy) > 0.8 for accuracy in learned), output
 
 
 @pytest.mark.slow
