@@ -9,14 +9,14 @@ PROGRAM = """
 import os, hpc_fl
 from hpc_fl.checkpoint import store
 
-rank, write = int(os.environ["OMPI_COMM_WORLD_RANK"]), store._write_part
+rank, write = int(os.environ["OMPI_COMM_WORLD_RANK"]), store.write_part
 
-def write_or_fail(folder, snapshot, place):
+def write_or_fail(folder, snapshot, place, **options):
     if rank == 1 and snapshot.round == 2:
         raise OSError(28, "No space left on device", "Okapi-Ward")
-    return write(folder, snapshot, place)
+    return write(folder, snapshot, place, **options)
 
-store._write_part = write_or_fail
+store.write_part = write_or_fail
 data = {"name": "synthetic", "local": True, "samples": 100 + rank}
 quiet = {"progress": False, "tensorboard": False, "report": False}
 tree = {"rounds": 2, "model": "logistic", "data": data, "checkpoint": {"every": 1}, "telemetry": quiet}

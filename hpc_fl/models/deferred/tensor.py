@@ -108,7 +108,7 @@ class DeferredTensor(Tensor):
             parameter = nn.Parameter(self.over(storage, Geometry.of(self)), self.requires_grad)
             if _PLAIN_CLASS in vars(self):  # A subclass needs its attributes.
                 memo[id(self)] = parameter
-                vars(parameter).update(deepcopy(_own_attributes(self), memo))
+                vars(parameter).update(deepcopy(own_attributes(self), memo))
             return parameter
         copied = self.over(memo.setdefault(id(source), storage), Geometry.of(self))
         vars(copied).update(deepcopy(vars(self), memo))
@@ -192,7 +192,7 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
     is_parameter = isinstance(tensor, nn.Parameter)
     trainable = tensor.requires_grad
     other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
-    attributes = _own_attributes(tensor)
+    attributes = own_attributes(tensor)
     if not isinstance(value, DeferredTensor):
         other.__class__ = attributes.pop(_PLAIN_CLASS, type(other))
     elif is_parameter and type(tensor) is not nn.Parameter and not is_lazy(tensor):
@@ -209,7 +209,8 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
         _join_loan(tensor)
 
 
-def _own_attributes(tensor: Tensor) -> dict[str, Any]:
+def own_attributes(tensor: Tensor) -> dict[str, Any]:
+    """Return the attributes that a tensor keeps whether it is deferred or not."""
     return {key: item for key, item in vars(tensor).items() if key not in ("deferred_storage", "_is_param")}
 
 

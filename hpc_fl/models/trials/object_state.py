@@ -34,6 +34,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.packed import inner_tensors
 from hpc_fl.core.slots import named_tensors
+from hpc_fl.models.deferred.tensor import DeferredTensor, own_attributes
 from hpc_fl.models.trials.preserve import digest
 
 SCALARS: Final = (bool, int, float, str, type(None))
@@ -217,7 +218,14 @@ class ObjectState:
             self._watch_attribute(tensor, path, "requires_grad")
             if id(tensor) not in self._registered:
                 self._record_values(tensor, path)
-        return () if self._is_light and _is_ours(tensor) else [(path, vars(tensor))]
+        if not (self._is_light and _is_ours(tensor)):
+            return [(path, vars(tensor))]
+        # A deferred weight may stand for a quantised one, whose layer takes over its attributes.
+        attributes = own_attributes(tensor) if isinstance(tensor, DeferredTensor) else {}
+        for name in attributes:
+            read = partial(getattr, tensor, name, UNSET)  # A loan replaces the tensor's dictionary.
+            self._watch(Place(path, name), read, partial(setattr, tensor, name))
+        return _below(path, attributes.items())
 
     def _record_values(self, tensor: Tensor, path: str) -> None:
         """Record a tensor that is neither a parameter nor a buffer, such as a mask in a plain attribute."""
