@@ -21,8 +21,8 @@ OWN_FUNCTIONS_ADVICE: Final = (
 )
 """Ends each refusal of a model's inputs or outputs."""
 
-_LOSS_NAMES: Final = ("loss", "total_loss", "loss_total", "total")
-"""The keys under which a mapping holds the whole loss, in order of preference."""
+_TOTAL_NAMES: Final = ("total_loss", "loss_total")
+"""The keys under which a mapping without ``loss`` may hold the whole loss."""
 
 Arguments = tuple[Any, ...]
 """The positional arguments of a call, followed by its :class:`Keywords` if it has any."""
@@ -100,7 +100,9 @@ def read_by_convention(returned: object) -> Output:
     """
     if isinstance(returned, Mapping):
         logits = returned.get("logits")
-        loss = next((returned[name] for name in _LOSS_NAMES if returned.get(name) is not None), None)
+        loss = returned.get("loss")
+        if loss is None:
+            loss = next(iter(scalars_in([returned.get(name) for name in _TOTAL_NAMES])), None)
         if (
             loss is None
             and returned
@@ -123,10 +125,10 @@ def read_by_convention(returned: object) -> Output:
     return Output(logits if isinstance(logits, Tensor) else None, mean)
 
 
-def count_scalars(returned: object) -> int:
-    """Return the number of scalar tensors of floats anywhere in the return value of a module."""
+def scalars_in(returned: object) -> list[Tensor]:
+    """Return the scalar tensors of floats anywhere in the return value of a module."""
     tensors = [leaf for leaf in pytree.tree_leaves(_fields_of(returned)) if isinstance(leaf, Tensor)]
-    return sum(tensor.is_floating_point() and not tensor.dim() for tensor in tensors)
+    return [tensor for tensor in tensors if tensor.is_floating_point() and not tensor.dim()]
 
 
 def names_logits(returned: object) -> bool:

@@ -256,12 +256,9 @@ class PartyAttributes:
         for evaluates in (False, True):
             with trial(module, weights=False):
                 self._start.restore(keep)
-                modes = {layer: layer.training for layer in module.modules()}
-                for layer in modes:  # The model's own eval() may do more, such as merging an adapter.
-                    layer.training &= not evaluates
+                if evaluates:
+                    module.eval()  # An override may clear a cache.
                 outputs.append(self._output(batch))
-                for layer, training in modes.items():
-                    layer.training = training
         return outputs
 
     def _output(self, batch: Batch, *, gradients: bool = False) -> object:

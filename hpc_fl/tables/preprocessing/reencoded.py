@@ -32,7 +32,8 @@ def require_same_encoding(recipe: Preprocessor, table: RawTable, encoding: str |
         unknown = present.difference(feature.words)
         for learned in sorted(set(feature.words) - present):
             for word, first_encoding in _other_readings(learned, encoding):
-                if word in unknown:
+                # Single characters of two alphabets may share their bytes by chance.
+                if word in unknown and len(word) > 1:
                     raise DataError(
                         f"column {feature.name!r} holds {word!r}, which the run has learned as {learned!r} "
                         "under another encoding. Start a new run, or resume on the file as it was first "

@@ -35,10 +35,10 @@ from hpc_fl.core.forward import (
     Labelled,
     ModelCall,
     Output,
-    count_scalars,
     names_logits,
     read_by_convention,
     read_output,
+    scalars_in,
 )
 from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.input_gradients import lacks_gradients
@@ -70,7 +70,7 @@ _TOLERANCE: Final = 1e-4
 _NOISE: Final = 1e-6
 """The relative difference that two calls with equal arguments may have."""
 _NO_OUTPUT: Final = Output(None, None)
-_LABEL_ARGUMENTS: Final = (*TARGET_KEYS, "y_true", "gt", "ground_truth")
+_RARER_LABEL_NAMES: Final = ("y_true", "gt", "ground_truth")
 _UNNAMED_SCALARS: Final = "returns scalars for its targets, but none of them is named loss"
 
 
@@ -121,7 +121,7 @@ def find_call(
             elif call.label_key is not None:
                 with restored_attributes(module):
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
-                    if seeks_loss and _scalars(module, replace(call, trains_for_loss=True), batch):
+                    if seeks_loss and _returns_terms(module, replace(call, trains_for_loss=True), batch):
                         call = replace(call, unused_labels=_UNNAMED_SCALARS)
             elif seeks_loss:
                 with restored_attributes(module), preserved_buffers(module):
@@ -207,9 +207,10 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
     }
     required = [name for name, parameter in free.items() if parameter.default is Parameter.empty]
     # Prefer a usual name for labels, then the only argument that is still required, then ``**kwargs``.
-    known = next((name for name in (batch.target_key, *_LABEL_ARGUMENTS) if name in free), None)
+    known = next((name for name in (batch.target_key, *TARGET_KEYS) if name in free), None)
     if known is None and taken and len(required) == 1:
         return required[0]
+    known = known or next((name for name in _RARER_LABEL_NAMES if name in free), None)
     return known or (TARGET_KEYS[0] if _takes_any_keyword(parameters) else None)
 
 
@@ -421,7 +422,7 @@ def _effect_of_labels(
         with_labels = _output(module, labelled, batch).logits
     except Exception as error:
         return f"fails with {labelled.label_key!r} ({describe(error)})"
-    if _scalars(module, labelled, batch) > _scalars(module, call, batch):
+    if _returns_terms(module, labelled, batch):
         return _UNNAMED_SCALARS
     without_labels = attempt(module, call, batch).logits
     if with_labels is None or without_labels is None:
@@ -431,16 +432,18 @@ def _effect_of_labels(
     return f"gives another output with {labelled.label_key!r}, but no loss"
 
 
-def _scalars(module: nn.Module, call: ModelCall, batch: Batch) -> int:
-    """Return the number of scalars that the call returns, which may be the terms of a loss."""
-    counts = [0]
+def _returns_terms(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the call returns scalars that change with the targets, as the terms of a loss do."""
+    assert batch.targets is not None
+    values: list[Tensor] = []
 
-    def count(returned: object) -> Output:
-        counts.append(count_scalars(returned))
+    def read(returned: object) -> Output:
+        values.append(torch.tensor([float(scalar) for scalar in scalars_in(returned)], dtype=torch.float64))
         return _NO_OUTPUT
 
-    attempt(module, call, batch, count)
-    return max(counts)
+    for targets in (batch.targets, (batch.targets == 0).to(batch.targets.dtype)):
+        attempt(module, call, replace(batch, targets=targets), read)
+    return bool(values) and values[0].shape == values[-1].shape and not _are_close(values[0], values[-1])
 
 
 def _are_close(first: Tensor, second: Tensor) -> bool:

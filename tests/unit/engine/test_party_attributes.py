@@ -347,6 +347,46 @@ def test_a_buffer_that_the_first_call_fills_from_its_samples_is_refused(tmp_path
         train(partial(Net, centres), tmp_path)
 
 
+class Merging(nn.Linear):
+    """Adds its adapter to its frozen weight in evaluation mode, as the layers of loralib do."""
+
+    def __init__(self):
+        super().__init__(4, 2)
+        self.weight.requires_grad_(False).fill_(0.5)
+        self.adapter = nn.Parameter(torch.ones(2, 4))
+        self.merged = False
+
+    def train(self, mode=True):
+        if self.merged == mode:
+            self.weight.data += -self.adapter.data if mode else self.adapter.data
+            self.merged = not mode
+        return super().train(mode)
+
+    def forward(self, x, labels=None):
+        return super().forward(x) + (0 if self.merged else x @ self.adapter.T)
+
+
+def test_no_trial_leaves_an_adapter_merged_into_a_base_that_is_too_large_to_copy(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.models.trials.undo.has_small_frozen_part", lambda _: False)
+    trained = train(Merging, tmp_path, sites={"a": SITES["a"]}).train()
+    torch.testing.assert_close(trained.weight, torch.full((2, 4), 0.5))
+
+
+def test_a_cache_that_a_change_of_mode_clears_is_harmless(tmp_path):
+    class Cached(Net):
+        def train(self, mode=True):
+            self.cache = None
+            return super().train(mode)
+
+    def scales(net, hidden):
+        if net.training or net.cache is None:
+            net.cache = net.head.weight.detach().norm(dim=0) * (1 + net.training)
+        return hidden * net.cache
+
+    model = partial(Cached, scales, cache=None)
+    torch.testing.assert_close(train(model, tmp_path).state_dict(), fedavg(model))
+
+
 def test_a_trial_restores_tensors_attributes_freezing_and_generators():
     net = Net(counts, steps=0, log=[], state=torch.zeros(4))
     before = deepcopy(net.state_dict())

@@ -184,3 +184,12 @@ def test_a_total_is_the_loss(tmp_path, pack):
 def test_terms_without_a_total_are_refused(tmp_path, model, pack):
     with pytest.raises(ModelError, match="none of them is named loss"):
         train(tmp_path, lambda: model(pack), classes)
+
+
+def test_a_scalar_that_ignores_the_labels_is_no_term(tmp_path):
+    def pack(logits, _, penalty):
+        return {"logits": logits, "scale": penalty.detach(), "total": torch.tensor(len(logits))}
+
+    result = train(tmp_path, lambda: NeedsLabels(pack), classes)
+    expected = functional.cross_entropy(result.model(X, CLASSES)["logits"], CLASSES)
+    assert result.loss == pytest.approx(expected.item(), rel=1e-5)

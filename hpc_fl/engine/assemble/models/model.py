@@ -425,6 +425,8 @@ def _probe(
     keeps_trials = before.earlier_model or guards_model(config)
     with nullcontext() if keeps_trials else undo.trial(module, weights=False):
         call = find_call(module, batch, loss, as_format_14=before.guessed_loss)
+        if not keeps_trials:
+            module.train(module.training)  # An override may take adapters out of the weights again.
     trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
     needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
     may_end_in_softmax = _takes_cross_entropy(config, trial) and not before.guessed_loss
