@@ -148,7 +148,8 @@ class RoundCheckpoints:
             if pending.due or decision.is_timed:
                 self._write(rounds_done, timed=not pending.due)
             if self._best_round == rounds_done:
-                self._write_best(rounds_done, is_evaluated=True)
+                # An evaluation may have written private values into the weights that it has scored.
+                self._write_best(rounds_done, is_evaluated=not self._is_private)
         return stop_of_callback
 
     def _prepare_commit(self, rounds_done: int) -> tuple[Snapshot, int]:

@@ -66,6 +66,9 @@ class Wrapper(nn.Module):
         return self.inner(input_ids)[0]
 
 
+TRACED = {"stages": 2, "trace": True}
+
+
 def with_lora(model):
     from peft import LoraConfig, get_peft_model
 
@@ -74,7 +77,7 @@ def with_lora(model):
 
 @pytest.mark.parametrize(
     ("wrap", "parallel"),
-    [(lambda model: model, {"stages": 2}), (with_lora, {"stages": 2}), (Wrapper, {"shards": 2})],
+    [(lambda model: model, TRACED), (with_lora, TRACED), (Wrapper, {"shards": 2})],
     ids=["stages", "lora", "shards"],
 )
 def test_a_traced_split_trains_without_the_kernels_of_the_whole_model(

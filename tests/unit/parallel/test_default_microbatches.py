@@ -120,4 +120,4 @@ def test_a_new_run_with_batchnorm_on_single_values_equals_the_unsplit_one(stored
 
     train("split", 1, stages=2, microbatches=stored)
     assert (train("split", 2, stages=2) == pytest.approx(train("whole", 2), rel=1e-5)) == (stored is None)
-    assert hpc_fl.load_config(tmp_path / "split/config.yaml").parallel.microbatches == (stored or 1)
+    assert hpc_fl.load_config(tmp_path / "split/config.yaml").parallel.microbatches == stored

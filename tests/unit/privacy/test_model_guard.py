@@ -162,6 +162,7 @@ def test_a_write_on_one_rank_ends_the_epsilon_of_all(tmp_path):
     assert "frozen" in train(tmp_path, model, PARTY | ACCEPT, ranks=3)[1]["no_guarantee"]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("keys", "when"),
     [
