@@ -76,7 +76,7 @@ class MaxNorm(nn.Linear):
         "training.clip_norm=1",
         "training.solver=svrg",
         "training.solver={name: cocoa, l2: 0.1}",
-        "training.optimizer={name: LBFGS, max_iter: 2}",
+        "training.optimizer={name: LBFGS, lr: 0.1, max_iter: 2}",
     ],
 )
 def test_an_assignment_to_data_trains_like_the_plain_layer(tmp_path, setting):

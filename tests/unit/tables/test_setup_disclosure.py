@@ -28,7 +28,8 @@ def numbers(path: Path, seed: int, labels: Any) -> str:
 
 
 @pytest.mark.parametrize(
-    "data", [{}, {"subject": "patient"}, {"features": ["*"], "categorical": ["patient"]}]
+    "data",
+    [{"exclude": ["patient"]}, {"subject": "patient"}, {"features": ["*"], "categorical": ["patient"]}],
 )
 def test_identifiers_constants_of_a_person_and_notes_stay_at_their_site(tmp_path: Path, data: Any) -> None:
     (tmp_path / "CANARY").mkdir()

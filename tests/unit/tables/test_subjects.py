@@ -209,11 +209,11 @@ def test_a_released_run_resumes_with_its_split_and_features(
     assert any(repr(column) in note and "stays a feature, as when the run began" in note for note in notes)
 
 
-@pytest.mark.parametrize("subject", [None, "patient"])
-def test_a_new_run_resumes_identically(tmp_path: Path, subject: str | None) -> None:
+@pytest.mark.parametrize("key", ["exclude", "subject"])
+def test_a_new_run_resumes_identically(tmp_path: Path, key: str) -> None:
     tables = [write(tmp_path / f"{n}.csv", **visits(25, n, first=100 * n)) for n in range(2)]
-    sessions(tmp_path / "cut", tables, {"subject": subject})
-    resumed = sessions(tmp_path / "cut", tables, {"subject": subject}, rounds=2, resume=True)
-    whole = sessions(tmp_path / "whole", tables, {"subject": subject}, rounds=2)
+    sessions(tmp_path / "cut", tables, {key: "patient"})
+    resumed = sessions(tmp_path / "cut", tables, {key: "patient"}, rounds=2, resume=True)
+    whole = sessions(tmp_path / "whole", tables, {key: "patient"}, rounds=2)
     assert resumed[1].parties.judged.x.tolist() == whole[1].parties.judged.x.tolist()
     assert resumed[1].federation.model.values.tolist() == whole[1].federation.model.values.tolist()
