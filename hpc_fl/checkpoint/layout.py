@@ -5,8 +5,9 @@ root/round-00000013.tmp-1f2e/    one being written or removed, or what a killed 
 root/round-00000012.replaced/    for a moment, while round 12 is written a second time
 root/round-00000014/timed        an empty file: only the clock has asked for this checkpoint
 root/best/round-00000007/        the model of the best round (see best_store)
-root/best.json                   the round of the best checkpoint, which only runs up to format 14 wrote; a
-                                 kill may have left it inside that checkpoint
+root/best.json                   the round of a checkpoint that is marked as the best, as in runs up to format
+                                 14; it is installed inside that checkpoint and then moved here, so that no
+                                 kill separates the two
 """
 
 import json

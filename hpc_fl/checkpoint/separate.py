@@ -104,13 +104,15 @@ class SeparateStores:
         """Return the ranks of `transport` that share this rank's folder. Every rank must call this."""
         return allgather_json(self.near, transport.rank)
 
-    def write(self, snapshot: Snapshot, transport: Transport, *, turn: Turn = nullcontext) -> Path:
+    def write(
+        self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
+    ) -> Path:
         """See :meth:`CheckpointStore.write`. A round that one folder lacks is not used by :meth:`read`."""
         snapshot = replace(snapshot, meta=snapshot.meta | {FOLDER_RANKS: self.neighbours(transport)})
         written: list[Path] = []  # on_every would send a returned path to the other sites.
         on_every(
             declare(transport, CHECKPOINTS),
-            lambda: written.append(self._store.write(snapshot, self.near, turn=turn)),
+            lambda: written.append(self._store.write(snapshot, self.near, best=best, turn=turn)),
         )
         return written[0]
 

@@ -14,6 +14,7 @@ written to a temporary folder, the manifest last, which is then renamed atomical
 leaves the earlier checkpoints and never a partial new one. State is stored by party, never by rank.
 """
 
+import json
 import shutil
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -96,7 +97,7 @@ class CheckpointStore:
 
     Args:
         root: The folder.
-        keep: The number of most recent checkpoints to keep, besides one that an older run marked as best.
+        keep: The number of most recent checkpoints to keep, in addition to one marked as the best.
         warn: Called on rank 0 with one line for each checkpoint that is rejected, or removed as superseded.
             The default issues a RuntimeWarning.
 
@@ -120,7 +121,9 @@ class CheckpointStore:
         folder = layout.best_folder(self.root)
         return None if folder is None else int(folder.name.removeprefix("round-"))
 
-    def write(self, snapshot: Snapshot, transport: Transport, *, turn: Turn = nullcontext) -> Path:
+    def write(
+        self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
+    ) -> Path:
         """Write a checkpoint. Every rank must call this.
 
         A checkpoint of the same round is replaced, and those of later rounds are removed.
@@ -128,6 +131,7 @@ class CheckpointStore:
         Args:
             snapshot: Rank 0's `tensors`, `model` and `meta` are written, and every rank's `parties`.
             transport: The ranks that write. Rank 0's root is used.
+            best: Whether to mark this checkpoint as the best one.
             turn: The context in which the snapshot's lazy tensors can be read.
 
         Returns:
@@ -154,7 +158,7 @@ class CheckpointStore:
             try:
                 write = partial(write_part, temporary, snapshot, transport.rank, shared=transport.rank == 0)
                 parts = on_every(transport, write, turn)
-                folder = on_root(transport, lambda: str(install_parts(temporary, snapshot, parts)))
+                folder = on_root(transport, lambda: str(install_parts(temporary, snapshot, parts, best)))
             except CheckpointError:
                 if transport.rank == 0:
                     shutil.rmtree(temporary, ignore_errors=True)
@@ -308,11 +312,15 @@ def write_part(folder: Path, snapshot: Snapshot, rank: int, *, shared: bool) -> 
     }
 
 
-def install_parts(temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]]) -> Path:
+def install_parts(
+    temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]], best: bool = False
+) -> Path:
     """Add the manifest to the ranks' files, and return the folder under its final name. Raises OSError."""
     write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
     if snapshot.meta.get(layout.TIMED):
         (temporary / layout.TIMED).touch()
+    if best:
+        write_durably(temporary / layout.BEST, [json.dumps({"round": snapshot.round}).encode() + b"\n"])
     sync_folder(temporary)
     final = temporary.with_name(layout.folder_name(snapshot.round))
     layout.install(temporary, final)

@@ -178,30 +178,21 @@ def test_a_round_that_is_not_there_is_an_error(tmp_path: Path) -> None:
         read_all(tmp_path, round=2)
 
 
-def mark_best(root: Path, round: int) -> None:
-    """Mark a checkpoint as runs up to format 14 did."""
-    (root / "best.json").write_text(json.dumps({"round": round}))
-
-
 def test_pruning_keeps_the_newest_checkpoints_and_the_best(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path, keep=2)
     assert (store.rounds(), store.best()) == ([], None)
     for round in range(1, 8):
-        store.write(sample(round, 0, 1), solo())
-        if round in (2, 3):
-            mark_best(tmp_path, round)
+        store.write(sample(round, 0, 1), solo(), best=round in (2, 3))
     assert (store.rounds(), store.best()) == ([3, 6, 7], 3)
     assert nothing_temporary(tmp_path)
     assert_is_sample(read_all(tmp_path, round=3), 3, EVERYONE)
-    mark_best(tmp_path / "round-00000007", 7)  # A kill has left the marker there.
-    store.write(sample(8, 0, 1), solo())
-    assert (store.rounds(), store.best()) == ([7, 8], 7)
+    store.write(sample(8, 0, 1), solo(), best=True)
+    assert (store.rounds(), store.best()) == ([7, 8], 8)
 
 
 def test_a_runs_best_round_supersedes_the_checkpoint_that_was_marked(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path, keep=1)
-    store.write(sample(1, 0, 1), solo())
-    mark_best(tmp_path, 1)
+    store.write(sample(1, 0, 1), solo(), best=True)
     store.write(sample(2, 0, 1), solo())
     best_rounds = BestStore(tmp_path, solo())
     best_rounds.write(sample(3, 0, 1), nullcontext)
@@ -222,7 +213,7 @@ def test_keep_must_be_at_least_one(tmp_path: Path) -> None:
 
 def test_unreadable_best_json_means_no_best_checkpoint(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path)
-    store.write(sample(1, 0, 1), solo())
+    store.write(sample(1, 0, 1), solo(), best=True)
     (tmp_path / "best.json").write_text('{"round": ')
     assert store.best() is None
 
@@ -239,8 +230,7 @@ def test_a_resumed_run_supersedes_the_later_checkpoints(tmp_path: Path) -> None:
     warned: list[str] = []
     store = CheckpointStore(tmp_path, keep=5, warn=warned.append)
     for round in (1, 2, 3, 4):
-        store.write(sample(round, 0, 1), solo())
-    mark_best(tmp_path, 4)
+        store.write(sample(round, 0, 1), solo(), best=round == 4)
     store.write(sample(2, 0, 1), solo())
     assert (store.rounds(), store.best()) == ([1, 2], None)
     assert not (tmp_path / "best.json").exists()

@@ -114,13 +114,16 @@ def test_everything_is_on_the_disk_before_the_rename_and_the_manifest_is_last(
     for how in renamers:
         watch(how)
     root = tmp_path / "checkpoints"
-    run_ranks(3, lambda rank: CheckpointStore(root).write(sample(1, rank.rank, 3), rank))
+    run_ranks(3, lambda rank: CheckpointStore(root).write(sample(1, rank.rank, 3), rank, best=True))
     parts = ["server", "model", *(f"parties-{rank:04d}" for rank in range(3))]
     assert sorted(steps[:5]) == sorted(f"fsync {part}.safetensors" for part in parts)
     assert steps[5:] == [
         "fsync manifest.json",
+        "fsync best.json",
         "fsync round-00000001",
         "rename to round-00000001",
+        "fsync checkpoints",
+        "replace to best.json",
         "fsync checkpoints",
     ]
 
@@ -152,7 +155,7 @@ def write_and_be_killed(root: Path, round: int, keep: int, steps: int) -> bool:
         for name in ("fsync", "rename", "replace", "mkdir", "unlink", "rmdir"):
             patch.setattr(os, name, fuse.wrap(getattr(os, name)))
         try:
-            CheckpointStore(root, keep, warn=lambda _: None).write(sample(round, 0, 1), solo())
+            CheckpointStore(root, keep, warn=lambda _: None).write(sample(round, 0, 1), solo(), best=True)
         except Killed:
             return True
     return False
