@@ -17,6 +17,7 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import CodecError
 
 logger = logging.getLogger("hpc_fl")
@@ -123,6 +124,7 @@ def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: 
 
 def warn_once(topic: str, text: str) -> None:
     """Log a warning, unless this process has warned of ``topic``. A model has a reduction for each bucket."""
+    recorded(text)  # Each run of the process stores it.
     if topic not in _noticed:
         _noticed.add(topic)
         logger.warning(text)

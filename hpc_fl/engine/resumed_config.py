@@ -13,6 +13,7 @@ from hpc_fl.config.load import dump_settings
 from hpc_fl.config.schema import Parallel
 from hpc_fl.config.scopes import leaves
 from hpc_fl.config.section import Named
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
 from hpc_fl.errors import ConfigError, few
 
@@ -90,7 +91,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     if unchanged:
         logger.warning("the run in %s keeps what this start does not set: %s", folder.path, few(unchanged))
     if feedback_warning:
-        logger.warning("exchange.error_feedback: the run in %s %s", folder.path, feedback_warning)
+        logger.warning(recorded(f"exchange.error_feedback: the run in {folder.path} {feedback_warning}"))
     return resumed
 
 

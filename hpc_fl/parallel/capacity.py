@@ -18,6 +18,7 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.memory_limit import address_space_left
 from hpc_fl.core.slots import named_tensors
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import DeferredTensor, host_bytes, resident_bytes
@@ -162,7 +163,7 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
         if needed > available:
             raise ModelError(f"the model does not fit: {sizes}")
         if expected > available and world.rank == ranks[0]:
-            logging.getLogger(__name__).warning("the model may not fit: %s", sizes)
+            logging.getLogger(__name__).warning(recorded(f"the model may not fit: {sizes}"))
 
 
 def read_counters(path: Path, skipped_words: int = 0) -> dict[str, int]:

@@ -69,9 +69,13 @@ class CheckpointWritten:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Event with a one-line message for the user. A warning starts with "warning: "."""
+    """Event with a one-line message for the user. A warning starts with "warning: ".
+
+    ``was_shown`` says that the user has seen the message by other means, so that it is only stored.
+    """
 
     text: str
+    was_shown: bool = field(default=False, metadata={"stored": False})
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from hpc_fl.core.telemetry.messages import (
     describe_recovery,
     start_rows,
 )
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.core.telemetry.units import format_seconds
 from hpc_fl.errors import escape_controls
 
@@ -34,7 +35,9 @@ def log_displayed(name: str, level: int, text: str) -> None:
 
 
 def print_and_log(name: str, level: int, text: str) -> None:
-    """Write a line to standard error, and log it as :func:`log_displayed` does."""
+    """Write a line to standard error, and log it as :func:`log_displayed` does. A run stores a warning."""
+    if text.startswith(_WARNING_PREFIX):
+        recorded(text)
     log_displayed(name, level, text.removeprefix(_WARNING_PREFIX))
     print(escape_controls(text), file=sys.stderr, flush=True)
 
@@ -66,7 +69,7 @@ class LoggingSink:
             case events.RunStarted():
                 rows = "; ".join(f"{key}: {value}" for key, value in start_rows(event).items())
                 self._log(logging.INFO, f"run {event.name} started; {rows}")
-            case events.Notice(text):
+            case events.Notice(text, was_shown=False):
                 level = logging.WARNING if text.startswith(_WARNING_PREFIX) else logging.INFO
                 self._log(level, text.removeprefix(_WARNING_PREFIX))
             case events.PartyLeftOut():

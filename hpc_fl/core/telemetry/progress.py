@@ -210,7 +210,7 @@ class ProgressSink:
                 self._view.line(describe_exclusion(event))
             case events.CheckpointWritten():
                 self._view.line(describe_checkpoint(event))
-            case events.Notice(text):
+            case events.Notice(text, was_shown=False):
                 self._view.line(text)
 
     def close(self) -> None:

@@ -13,7 +13,8 @@ _PREFIX: Final = "warning: "
 def warnings_of(run_dir: Path) -> list[str]:
     """Return a run's warnings in their order, each once and without the prefix "warning: ".
 
-    A run that has not started has none. Of a damaged file, the lines before the damage count.
+    Excluded updates count as one warning. A run that has not started has none. Of a damaged file, the lines
+    before the damage count.
     """
     texts = []
     with suppress(OSError, HpcFlError):
@@ -21,4 +22,6 @@ def warnings_of(run_dir: Path) -> list[str]:
             text = str(event.get("text"))
             if event.get("event") == "Notice" and text.startswith(_PREFIX):
                 texts.append(text.removeprefix(_PREFIX))
+            elif event.get("event") == "PartyLeftOut":
+                texts.append(f"updates were left out of some rounds. {EVENTS_FILE} says which, and why.")
     return list(dict.fromkeys(texts))

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from hpc_fl.checkpoint.migrations import FORMAT, migrate_checkpoint
 from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.split.original_parameters import OriginalParameters
 from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.gate.failures import show_own_notes
 from hpc_fl.comm.runtime import StopSignals, is_torch
 from hpc_fl.comm.staging import with_staging
@@ -31,6 +33,7 @@ from hpc_fl.core.own_files import ForeignFileError
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.core.telemetry.run_warnings import begin_keeping
 from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
@@ -118,6 +121,8 @@ class Session:
         evaluate: EvaluationFunction | None = None,
         frozen: set[str] | None = None,
     ) -> None:
+        self._shown_warnings = begin_keeping()
+        self._stored_warnings: set[str] = set()
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, supplied in objects.items() if supplied is not None)
@@ -227,6 +232,7 @@ class Session:
                 raise
             finally:
                 self.federation.rounds.halt()
+            self._store_warnings(of_all_ranks=True)
             if outcome.placement is not None:
                 self._hand_over()
                 # Load balancing has ended this session. ``run_sessions`` continues with another one.
@@ -448,6 +454,17 @@ class Session:
         else:
             self.note(f"warning: {text}")
 
+    def _store_warnings(self, *, of_all_ranks: bool) -> None:
+        """Store the warnings that were shown without an event. With ``of_all_ranks``, this is collective."""
+        world = self.context.world
+        if gate_of(world) is not None:  # A site's warnings may describe its data, and stay on its console.
+            return
+        by_rank = allgather_json(world, self._shown_warnings) if of_all_ranks else [self._shown_warnings]
+        for text in chain(*by_rank):
+            if text not in self._stored_warnings:
+                self._stored_warnings.add(text)
+                self._recorder.emit(Notice(f"warning: {text}", was_shown=True))
+
     def note(self, line: str) -> None:
         """Add a notice that is shown and recorded when the run begins."""
         self._notes.append(line)
@@ -523,6 +540,7 @@ class Session:
                 self._notes.append(f"before the first round: {initial.describe()}")
         for note in self._notes:
             self._recorder.emit(Notice(note))
+        self._store_warnings(of_all_ranks=False)
         recipe = self.parties.recipe
         if self._is_first:
             show_own_notes(self.context.world, self.parties.notes, () if recipe is None else recipe.remarks)

@@ -13,6 +13,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import few
 
 
@@ -74,12 +75,12 @@ class SuccessiveRuns:
         for layer, parameter in trained.values():
             self._run_of[layer] = self._run_of[parameter] = run
         if reused and not continues:
-            warnings.warn(
+            text = (
                 f"model: an earlier run has trained {few(reused)} of this module in place. This run starts "
                 "from their present values, and overwrites the earlier result's model. Give each run its own "
-                "module: model=lambda: copy.deepcopy(pretrained).",
-                stacklevel=2,
+                "module: model=lambda: copy.deepcopy(pretrained)."
             )
+            warnings.warn(recorded(text), stacklevel=2)
 
 
 RUNS: Final = SuccessiveRuns()

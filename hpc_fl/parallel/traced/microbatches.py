@@ -28,6 +28,7 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.core.memory_limit import address_space_left
 from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.trials.preserve import preserved_buffers
 from hpc_fl.parallel.options import PipelineOptions
@@ -100,12 +101,12 @@ def with_room_for_batchnorm(
     wanted = usual if needed == 1 else min(usual, max(1, samples // needed))
     number = next((count for count in range(wanted, usual) if _fits(_resized(plan, samples, count))), usual)
     if number > wanted:
-        logging.getLogger(__name__).warning(
-            "BatchNorm may lose accuracy, because the memory may not hold micro-batches of %d samples. If it "
-            "does, set parallel.microbatches to %d. Otherwise freeze these layers, or use GroupNorm.",
-            min(needed, samples),
-            wanted,
+        text = (
+            "BatchNorm may lose accuracy, because the memory may not hold micro-batches of "
+            f"{min(needed, samples)} samples. If it does, set parallel.microbatches to {wanted}. Otherwise "
+            "freeze these layers, or use GroupNorm."
         )
+        logging.getLogger(__name__).warning(recorded(text))
 
     for group in groups:
         number = max(allgather_json(group, number))

@@ -17,6 +17,7 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.forward import Arguments
 from hpc_fl.core.multidevice.forward import DeviceDispatcher
 from hpc_fl.core.slots import Slot, named_tensors
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident
@@ -169,7 +170,7 @@ class Split:
                 divided=self.plan.options.microbatches > 1 or self.plan.enlarged is not None,
             )
             if advancing := selected.advancing.difference(*(trace.advancing for trace in traces)):
-                warnings.warn(buffer_warning(advancing), RuntimeWarning, stacklevel=2)
+                warnings.warn(recorded(buffer_warning(advancing)), RuntimeWarning, stacklevel=2)
 
         self._traces = [selected, *(trace for trace in traces if trace is not selected)][:_KEPT_TRACES]
         require_one_path(selected, batches)
@@ -259,7 +260,7 @@ class Split:
         with torch.cuda.device(self.loss_device if self.loss_device.type == "cuda" else -1):
             inexact = torch.tensor([float(not weighted.check())], dtype=torch.float32, device="cpu")
         if self.together(inexact):  # Only the last stage's rank has seen the loss.
-            warnings.warn(_INEXACT, stacklevel=3)
+            warnings.warn(recorded(_INEXACT), stacklevel=3)
         return total
 
     def _target_dims(self, trace: Capture, y: Any, samples: int) -> list[int]:
@@ -544,7 +545,7 @@ def _plan_split(
         plan = with_room_for_batchnorm(plan, module, arguments, groups)
     is_first_rank = all(group.rank == 0 for group in groups)
     if plan.capture.advancing and plan.options.microbatches > 1 and is_first_rank:
-        warnings.warn(buffer_warning(plan.capture.advancing), RuntimeWarning, stacklevel=3)
+        warnings.warn(recorded(buffer_warning(plan.capture.advancing)), RuntimeWarning, stacklevel=3)
     return Split(module, plan, workers, party)
 
 

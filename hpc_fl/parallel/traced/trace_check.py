@@ -16,6 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments, invoke
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import TraceError
 from hpc_fl.models.trials.preserve import preserved_buffers
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
@@ -70,12 +71,11 @@ def settle_python_state(capture: Capture, module: nn.Module, example: Arguments)
 def warn_of_stored_tensors(capture: Capture) -> None:
     """Warn if the forward pass leaves tensors on its layers, such as an auxiliary loss."""
     if stored := capture.python.stored:
-        warnings.warn(
+        text = (
             f"the model's forward pass stores a tensor in {min(stored)}, which the steps of a split model do "
-            "not update. If the loss or your script needs that tensor, return it from forward.",
-            RuntimeWarning,
-            stacklevel=2,
+            "not update. If the loss or your script needs that tensor, return it from forward."
         )
+        warnings.warn(recorded(text), RuntimeWarning, stacklevel=2)
 
 
 def as_function(

@@ -4,6 +4,7 @@ import logging
 
 from hpc_fl.comm.gate.failures import keep_at_site, prints_at_site
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.run_warnings import recorded
 
 _log = logging.getLogger(__name__)
 
@@ -22,6 +23,6 @@ class NanMetrics:
         self._warned.add((metric, site))
         text = f"warning: the metric {metric!r} of {site} is NaN, so it is left out of the mean."
         if prints_at_site(self._transport):
-            _log.warning(text)
+            _log.warning(recorded(text))
         else:  # Another site reads this rank's output, so not even the file's name is printed.
             keep_at_site(self._transport, text, "notes")

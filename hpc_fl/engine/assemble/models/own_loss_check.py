@@ -15,6 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data.batch import Batch
 from hpc_fl.models.trials.frozen_writes import FrozenWatch
 from hpc_fl.parallel import Split
@@ -89,7 +90,7 @@ class OwnLossCheck:
             is_random = abs(again - part_losses[0]) > allowed / 100
             if isfinite(whole) and not is_random:
                 if not abs(sum(terms) - whole) <= allowed:
-                    warnings.warn(_NO_MEAN, stacklevel=1)
+                    warnings.warn(recorded(_NO_MEAN), stacklevel=1)
                 return
 
     def _losses(self, batches: Sequence[Batch], *, training: bool) -> list[float]:

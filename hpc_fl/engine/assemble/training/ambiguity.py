@@ -14,6 +14,7 @@ from hpc_fl.comm.gate.kinds.control import MODEL_CALL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import UNAPPLIED_MASKS
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.graphs import mask_faults
@@ -55,7 +56,7 @@ def require_one_reading(
         faults += mask_faults(config, trial.call, parties)
     if before.guessed_loss:
         for fault in faults:
-            _log.warning("warning: %s", fault)
+            _log.warning("warning: %s", recorded(fault))
         return
     faults += binary_target_faults(config, trial, loss, parties, transport)
 

@@ -21,6 +21,7 @@ from hpc_fl.config.training import Training
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES
 from hpc_fl.engine.assemble.models.attributes import attribute_rules, parties_share_module
@@ -230,7 +231,7 @@ def _report_unshared_frozen(context: ExecutorContext, text: str) -> None:
     is_accepted = UNSHARED_FROZEN in context.accepted or is_private(context.config)
     if len(context.sizes) > 1 and not is_accepted:
         raise ModelError(f"{text} {how_to_accept(UNSHARED_FROZEN, context.config.accept)}")
-    warnings.warn(text, stacklevel=2)
+    warnings.warn(recorded(text), stacklevel=2)
 
 
 def _gradient_executor(

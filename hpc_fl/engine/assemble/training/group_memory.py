@@ -9,6 +9,7 @@ from typing import Final
 import torch
 
 from hpc_fl.core.arithmetic import ceil_div
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data import PartyStore
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.parallel.capacity import free_bytes
@@ -78,13 +79,11 @@ class GroupMemory:
         fitting = self._fitting(2 * _SHARE * free_bytes(device) / self._sharing_ranks, step)
         if fitting >= min(planned, self.buffers.config.parties):
             return planned
-        logging.getLogger(__name__).warning(
-            "most of %s is in use, so vmap trains up to %d parties at once instead of %d, which can change "
-            "the rounding. Free the device for bitwise reproducible results.",
-            device,
-            fitting,
-            planned,
+        text = (
+            f"most of {device} is in use, so vmap trains up to {fitting} parties at once instead of "
+            f"{planned}, which can change the rounding. Free the device for bitwise reproducible results."
         )
+        logging.getLogger(__name__).warning(recorded(text))
         return fitting
 
     def _fitting(self, nbytes: float, step: int) -> int:
