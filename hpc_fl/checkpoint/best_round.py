@@ -52,6 +52,6 @@ def _best_and_kept(metrics: Path, monitored: Monitored, kept_round: int) -> tupl
     for record in JsonlFile(metrics):
         totals.add(record)
         latest = totals.last.get(monitored.key)
-        if latest is not None and latest.round == kept_round:
+        if latest is not None and latest.round == kept_round and totals.competes(monitored.key):
             kept = latest
     return totals.best.get(monitored.key), kept

@@ -45,7 +45,8 @@ class Evaluate(Section):
             own models.
         mode: Whether the monitored score is better when higher or lower. None asks the metric.
         samples: The most samples on which a party's model is scored, or ``all``. None scores all in a small
-            run, and otherwise half as many as the rounds train on. The test scores always use all.
+            run, and otherwise half as many as the rounds train on. The last round then takes all, if that
+            adds at most a tenth to the run. The test scores always use all.
         estimate: Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at
             the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
         codec_noise: Whether a run under rotated 1-bit measures how far the codec's noise moves the loss.

@@ -1,6 +1,7 @@
-"""The evaluation step of the round loop: which rounds are scored, and when an estimate is not enough."""
+"""The evaluation step of the round loop: which rounds are scored, and when inexact scores are not enough."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from hpc_fl.core.generators import seeded_numpy
@@ -21,7 +22,8 @@ class RoundEvaluations:
     """Scores the model between rounds. Every rank must make the same calls.
 
     A stop must not change what a resumed run does. The callbacks and the best round therefore get only
-    the *planned* evaluations, which a run without a stop has too.
+    the *planned* evaluations, which a run without a stop has too. Likewise, they judge the last round by the
+    same samples as all others, even if its record and the run's result get scores of all samples.
 
     Attributes:
         rounds: Computes the scores. Under gossip, it may score an estimate of the mean model.
@@ -41,23 +43,25 @@ class RoundEvaluations:
     every: int
     work: LocalWork
     _latest: Scores | None = field(default=None, init=False)
+    _in_full: Scores | None = field(default=None, init=False)
     _last_round_has_scores: bool = field(default=False, init=False)
 
-    def begin(self, decision: Decision) -> None:
+    def begin(self, rounds_done: int, decision: Decision) -> None:
         """Score a resumed run that has no round left."""
         if decision.ends:
-            self._latest = self.callbacks.final_scores(self._evaluate())
+            scores = self._complete(rounds_done, self._evaluate())
+            self._latest = self._in_full or scores
 
     def as_planned(self, rounds_done: int, decision: Decision) -> Scores | None:
         """Return the round's planned evaluation, or None if it has none."""
         if not decision.ends and rounds_done % self.every != 0:
             return None
         # An estimate cannot be the best round, so at least the checkpoints get exact scores.
-        return self._evaluate_for_callbacks(decision, exact=decision.plans_checkpoint)
+        return self._evaluate_for_callbacks(rounds_done, decision, exact=decision.plans_checkpoint)
 
     def for_record(self, planned: Scores | None, decision: Decision) -> Scores | None:
-        """Return the scores for the round's record: the ``planned`` ones, or exact ones before a stop."""
-        scores = planned
+        """Return the scores for the round's record: the ``planned`` ones, or better ones at a stop or end."""
+        scores = self._in_full or planned
         if decision.stopped is not None and (scores is None or scores.estimated):
             scores = self._evaluate()
             self.callbacks.on_interrupt(scores)
@@ -73,19 +77,37 @@ class RoundEvaluations:
             return self._evaluate()
         return self._latest
 
-    def _evaluate_for_callbacks(self, decision: Decision, *, exact: bool) -> Scores:
+    def _evaluate_for_callbacks(self, rounds_done: int, decision: Decision, *, exact: bool) -> Scores:
         """Evaluate and tell the callbacks, which may add to the scores of a completed run."""
         scores = self._evaluate(exact=exact)
         self.callbacks.after_evaluation(scores)
         if not self.is_complete():
             return scores
         if scores.estimated:  # Only exact scores may complete a run.
-            return self._evaluate_for_callbacks(decision, exact=True)
+            return self._evaluate_for_callbacks(rounds_done, decision, exact=True)
         if decision.failure is not None:
             return scores
-        return self.callbacks.final_scores(scores)
+        return self._complete(rounds_done, scores)
+
+    def _complete(self, rounds_done: int, scores: Scores) -> Scores:
+        """Let the callbacks add to a completed run's scores, and return those that judge its last round."""
+        in_full = None
+        if scores.sampled:
+            with self._evaluating():
+                in_full = self.rounds.evaluate_in_full(rounds_done)
+        if in_full is None:
+            return self.callbacks.final_scores(scores)
+        self._in_full = self.callbacks.final_scores(in_full)
+        return scores
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
+        with self._evaluating():
+            if exact:
+                return self.rounds.evaluate()
+            return self.rounds.estimate()
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
         guarded_parameters = self.rounds.model.parameters if self.rounds.is_private else ()
         with (
             self.spans("evaluate"),
@@ -94,6 +116,4 @@ class RoundEvaluations:
             seeded_numpy(key(self.work.seed, Stream.EVALUATION), enabled=self.work.seeds_numpy),
             preserved_freezing(guarded_parameters),
         ):
-            if exact:
-                return self.rounds.evaluate()
-            return self.rounds.estimate()
+            yield

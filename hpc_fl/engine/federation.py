@@ -145,7 +145,7 @@ class Federation:
             self.checkpointer.store_frozen()
             self.begin()
             decision = control.begin(self.round)
-            evaluations.begin(decision)
+            evaluations.begin(self.round, decision)
 
             while decision.continues:
                 # 1. Train. This is ``train_round``, unless gossip runs several rounds without a barrier.

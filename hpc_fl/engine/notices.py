@@ -112,7 +112,8 @@ def _disagreement(record: Mapping[str, Any]) -> str:
     party_score = record[f"model_{key}"]["mean"]
     mean_model_score = record[key]
     about = "about " if "estimated" in record else ""
-    text = f"their {key} is {party_score:.4f}, and the mean model's {about}{mean_model_score:.4f}"
+    of_sample = " on a sample" if f"model_{key}" in record.get("sampled", ()) else ""
+    text = f"their {key} is {party_score:.4f}{of_sample}, and the mean model's {about}{mean_model_score:.4f}"
     return text if abs(party_score - mean_model_score) > abs(gap) else ""
 
 

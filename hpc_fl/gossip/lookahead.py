@@ -80,6 +80,14 @@ class Damping(NamedTuple):
     max_gain: float
     in_model: float = 0.0
 
+    def momentum(self, lost: float, period: int) -> float:
+        """Return the heavy-ball momentum that amplifies a steady, fully sent update as much as lookahead.
+
+        ``lost`` is l_i. On a periodic graph, a trend is the move of a whole ``period``.
+        """
+        gain = min(self.max_gain, GAIN_SLOPE * max(lost, 0.0))
+        return round(period * gain / (1 - _TREND_KEPT), 2)
+
 
 CAUTIOUS: Final = Damping(kept=0.5, max_gain=0.1)
 """The damping that was stable on every static built-in graph. :mod:`hpc_fl.gossip.training` relaxes it."""

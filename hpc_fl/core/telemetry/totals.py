@@ -63,10 +63,21 @@ def metric_values(record: Mapping[str, Any]) -> dict[str, Any]:
     return {prefix + name: value for prefix, group in groups.items() for name, value in group.items()}
 
 
+def inexact_keys(record: Mapping[str, Any], kind: str) -> set[str]:
+    """Return the keys of a record's scores that are ``kind``, which is "sampled" or "estimated"."""
+    keys = set(record.get(kind, ()))
+    if "party_accuracy" in keys:
+        keys.update(("party_test_accuracy", "party_train_accuracy"))
+    return keys | {key for key in metric_values(record) if key.partition("/")[0] in keys}
+
+
 def describe_gossip(record: Mapping[str, Any]) -> str:
-    """Return a record's gossip method and step as text, which is empty for a run without gossip."""
+    """Return a record's gossip method, step and momentum as text, which is empty for a run without gossip."""
     step = record.get("gossip_step")
-    return str(record.get("gossip_method", "")) + ("" if step is None else f", step {step:.3g}")
+    text = str(record.get("gossip_method", "")) + ("" if step is None else f", step {step:.3g}")
+    if momentum := record.get("gossip_momentum"):
+        text += f", momentum {momentum:g}"
+    return text
 
 
 class Score(NamedTuple):
@@ -95,7 +106,8 @@ class Totals:
 
     ``phase_seconds`` sums each round's maximum over ranks. ``last`` and ``best`` use the keys of
     :data:`SCORES`; NaN and estimates can be the last value but never the best. ``estimated`` holds the keys
-    whose last value is an estimate, and ``sampled`` those of which it comes from a sample.
+    whose last value is an estimate, and ``sampled`` those of which it comes from a sample. If a key is in
+    ``ever_sampled``, its best value comes from a sample too.
 
     ``bytes_sent`` maps each kind of traffic to the bytes sent per rank. Ranks are renumbered when some die,
     so one entry may then hold the bytes of several processes. ``bytes_training`` sums
@@ -119,6 +131,7 @@ class Totals:
     sampled: set[str] = field(default_factory=set)
     exchange_seconds: float = 0.0
     monitored: Monitored | None = None
+    ever_sampled: set[str] = field(default_factory=set)
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Add one round's record to the totals. Missing keys are skipped."""
@@ -136,12 +149,9 @@ class Totals:
         self.gossip = describe_gossip(record) or self.gossip
 
         if "loss" in record:  # This round has an evaluation.
-            self.estimated = set(record.get("estimated", ()))
-            self.sampled = set(record.get("sampled", ()))
-            if "party_accuracy" in self.sampled:
-                self.sampled.update(("party_test_accuracy", "party_train_accuracy"))
-            if "metrics" in self.estimated:
-                self.estimated.update(METRICS + name for name in record.get("metrics") or ())
+            self.estimated = inexact_keys(record, "estimated")
+            self.sampled = inexact_keys(record, "sampled")
+            self.ever_sampled |= self.sampled
 
         for key in SCORES:
             # A score in _SPREADS is a dictionary of statistics over the parties, of which the mean counts.
@@ -157,12 +167,18 @@ class Totals:
         """The keys of the user's metrics in ``last``."""
         return [key for key in self.last if key.startswith((METRICS, OWN_METRICS))]
 
+    def competes(self, key: str) -> bool:
+        """Return whether a score's last value is comparable with the earlier ones, so that it can be best."""
+        if key in self.estimated:
+            return False
+        return key in self.sampled or key not in self.ever_sampled
+
     def _add_score(self, key: str, score: Score) -> None:
         self.last[key] = score
         sign = _DIRECTIONS.get(key)
         if self.monitored is not None and key == self.monitored.key:
             sign = self.monitored.sign
-        if sign and key not in self.estimated:
+        if sign and self.competes(key):
             best = self.best.get(key)
             if sign * score.value > (sign * best.value if best else -math.inf):
                 self.best[key] = score
@@ -272,7 +288,10 @@ def _score_text(totals: Totals, key: str) -> str:
         text += ", estimated"
     elif key in totals.sampled:
         text += ", of a sample"
-    return text if best in (None, last) else f"{text}, best {best.value:.4f} (round {best.round})"
+    if best is None or best == last:
+        return text
+    of_sample = ", of a sample" if key in totals.ever_sampled else ""
+    return f"{text}, best {best.value:.4f} (round {best.round}){of_sample}"
 
 
 def _cell_text(value: object) -> str:

@@ -21,7 +21,7 @@ from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
-from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
+from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice, recorded_momentum
 from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
@@ -321,7 +321,10 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         own_test=evaluator.own_test,
         initial_scores=evaluator.initial,
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
-        choice=recorded_choice(exchange_context, context.schedule),
+        choice={
+            **recorded_choice(exchange_context, context.schedule),
+            **recorded_momentum(exchange_context, context.schedule),
+        },
         probe=None if takes_full_step else MixingProbe(transport, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context, context.model.shared_segments),
         **_common_arguments(context, metrics),

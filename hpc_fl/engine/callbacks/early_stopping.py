@@ -29,6 +29,7 @@ class EarlyStopping(Callback):
         last: The finite scores of the last evaluation.
         best: The best scores so far.
         idle: The number of consecutive evaluations without an improvement.
+        sampled: The names of the last evaluation's scores that come from a sample.
 
     Raises:
         ConfigError: If ``stop`` names an accuracy for a task that has none, or a score without a monitor.
@@ -42,6 +43,7 @@ class EarlyStopping(Callback):
     last: dict[str, float] = field(default_factory=dict)
     best: dict[str, float] = field(default_factory=dict)
     idle: int = 0
+    sampled: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         if self.stop.accuracy is not None and not self.classifies:
@@ -78,6 +80,7 @@ class EarlyStopping(Callback):
             if monitor.sign * value > monitor.sign * self.best.get(monitor.key, -inf * monitor.sign)
         }
         self.last = {monitor.key: value for monitor, value in finite.items()}
+        self.sampled = list(scores.sampled or ())
         has_improved = any(monitor.key in better for monitor in self._progress)
         self.idle = 0 if has_improved else self.idle + 1
         self.best |= better
@@ -91,14 +94,16 @@ class EarlyStopping(Callback):
         for monitor, target in self._targets:
             value = self.last.get(monitor.key)
             if target is not None and value is not None and monitor.sign * value >= monitor.sign * target:
-                return f"{monitor.name} {value:.4f} reached"
+                of_sample = " on a sample" if monitor.key.partition("/")[0] in self.sampled else ""
+                return f"{monitor.name} {value:.4f} reached{of_sample}"
         if self.stop.patience is not None and self.idle >= self.stop.patience:
             names = " or ".join(monitor.name for monitor in self._progress)
             return f"evaluations without a better {names}: {self.idle}"
         return None
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
-        return {"goal": {"last": self.last, "best": self.best, "idle": self.idle, "key": self._watched.key}}
+        state = {"last": self.last, "best": self.best, "idle": self.idle, "key": self._watched.key}
+        return {"goal": state | {"sampled": self.sampled}}
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         state = meta.get("goal", {"last": {}, "best": {}, "idle": 0})
@@ -112,6 +117,7 @@ class EarlyStopping(Callback):
         self.last = state["last"]
         self.best = state["best"]
         self.idle = state["idle"]
+        self.sampled = state.get("sampled", [])
         is_chosen = self.monitor is not None or self.own_models
         # A resumed run that watches another score than before gets its full patience.
         if is_chosen and self._watched.key not in (*self.best, state.get("key")):

@@ -505,6 +505,9 @@ class GlobalModelRounds(Rounds):
                 return scores
         return self.evaluator()
 
+    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+        return self.evaluator.in_full(rounds_done, self.evaluate)
+
     def state(self) -> RoundState:
         """Return the registered state, listing every party that has trained even if it is stateless."""
         self._aggregate.reclaim()  # A checkpoint loads the global model into the working model.

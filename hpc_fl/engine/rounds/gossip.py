@@ -21,6 +21,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate, place_like
 from hpc_fl.core.state import PartyStates, State
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
@@ -77,7 +78,7 @@ class GossipRounds(Rounds):
         samples: Every party's number of samples.
         mean_model: Lets :meth:`estimate` score an estimate of the consensus model. None keeps it exact.
         probe: Measures how well a compressed method mixes.
-        choice: The record's entries about the rule that has chosen the method.
+        choice: The record's entries about the method's momentum, and the rule that has chosen it.
         rows: The hosted parties' mixed buffers (B, length) by name.
     """
 
@@ -89,7 +90,7 @@ class GossipRounds(Rounds):
     transforms: Transforms
     mean_model: EstimatedMeanModel | None = None
     probe: MixingProbe | None = None
-    choice: Mapping[str, str] = field(default_factory=dict)
+    choice: Mapping[str, str | float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -153,7 +154,7 @@ class GossipRounds(Rounds):
         """Warn once for all hosted parties. Only rank 0 writes the run's events."""
         if sum(watch.has_warned for watch in self._drift.values()) == 1:
             if self.exchange.transport.rank:
-                warn_of_drift(text)
+                warn_of_drift(recorded(text))
             else:
                 self.warnings.append(text)
 
@@ -355,6 +356,10 @@ class GossipRounds(Rounds):
 
     def evaluate(self) -> Scores:
         return self._score(self._mean())
+
+    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+        # The last evaluation has left the mean in ``params``, which saves a dense allreduce.
+        return self.evaluator.in_full(rounds_done, lambda: self.evaluator(self._models(), self.params))
 
     def estimate(self) -> Scores:
         if self.mean_model is None or (mean := self.mean_model.estimate(self._models())) is None:

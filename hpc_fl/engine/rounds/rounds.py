@@ -169,6 +169,10 @@ class Rounds(ABC):
     def evaluate(self) -> Scores:
         """Evaluate the current model. Every rank must call it."""
 
+    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+        """Repeat the last exact evaluation as :meth:`Evaluator.in_full` does. Every rank must call it."""
+        return None
+
     def estimate(self) -> Scores:
         """Like :meth:`evaluate`, but a mode may save bytes with scores that are marked as estimated."""
         return self.evaluate()

@@ -170,6 +170,9 @@ class StreamingRounds(Rounds):
             self.model.load(self.params)
         return self.evaluator()
 
+    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+        return self.evaluator.in_full(rounds_done, self.evaluate)
+
     def is_residual(self, name: str) -> bool:
         return name.startswith("exchange.")
 

@@ -55,5 +55,8 @@ class Result:
 
     @property
     def own_metrics(self) -> dict[str, float]:
-        """The final values of those metrics for the parties' own models, in a personalised or gossip run."""
+        """The final values of those metrics for the parties' own models, in a personalised or gossip run.
+
+        They come from a sample of the test set if ``outcome.scores.sampled`` has "own_metrics".
+        """
         return {} if self.outcome.scores is None else dict(self.outcome.scores.own_metrics or {})

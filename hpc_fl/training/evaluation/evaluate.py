@@ -42,7 +42,7 @@ from hpc_fl.training.evaluation.measure import (
 )
 from hpc_fl.training.evaluation.own_models import OwnModelScores, OwnTest
 from hpc_fl.training.evaluation.pooling import Pooling, ScoreMasking
-from hpc_fl.training.evaluation.sampling import ScoreSample
+from hpc_fl.training.evaluation.sampling import FullScoreCost, ScoreSample
 from hpc_fl.training.evaluation.scores import LocalScores, PartyScores, Scores
 from hpc_fl.training.evaluation.targets import (
     Target,
@@ -86,6 +86,7 @@ class Evaluator:
         own_test: Set to score the parties' own models on test samples, as ``Scores.own_loss`` and so on.
         sample: Limits the samples on which the parties' models are scored. None scores all.
         test_sample: Takes the place of ``sample`` for the shared test samples, if it is set.
+        full_cost: Set if :meth:`in_full` may lift these limits for the last round.
         function: Set if the user's function computes the scores, in place of ``loss`` and ``metrics``.
         initial: The scores of :meth:`score_initial`, if it has found any.
         own: The state of parties that keep a whole ``model`` (n,) beside the global one.
@@ -111,6 +112,7 @@ class Evaluator:
     own_test: OwnTest | None = None
     sample: ScoreSample | None = None
     test_sample: ScoreSample | None = None
+    full_cost: FullScoreCost | None = None
     function: FunctionScorer | None = None
     initial: Scores | None = field(default=None, init=False)
     own: PartyStates = field(default_factory=dict, init=False)
@@ -164,6 +166,28 @@ class Evaluator:
             if test.parts > 1 or underlying_score in names:
                 names += _OF_OWN_MODELS
         return scores.as_sampled(names) if names else scores
+
+    def in_full(self, rounds_done: int, evaluate: Callable[[], Scores]) -> Scores | None:
+        """Call ``evaluate`` without the limits on the samples that a run of this length can afford to lift.
+
+        Returns None if it can lift none. Every rank must call this.
+        """
+        if self.full_cost is None:
+            return None
+        lifted = self.full_cost.affordable(rounds_done)
+        if not any(lifted):
+            return None
+
+        limits = self.sample, self.test_sample, self.own_test
+        if lifted.own_samples:
+            self.sample = None
+        if lifted.test_set:
+            self.test_sample = None
+            self.own_test = self.own_test and replace(self.own_test, parts=1)
+        try:
+            return evaluate()
+        finally:
+            self.sample, self.test_sample, self.own_test = limits
 
     @property
     def party_scores_on(self) -> Literal["train", "test"]:
@@ -354,7 +378,7 @@ class Evaluator:
         table = None
         if test is not None and test.shared:
             for party in self._each_own_model(self.store):
-                self._own_scorer.on_shared_test(self._all_held_out, party)
+                self._own_scorer.on_shared_test(self._all_held_out, party, test.parts)
         elif test is not None:
             party_sums = [
                 self._own_scorer.on_own_samples(self.store, party)

@@ -10,6 +10,7 @@ from math import isfinite, isnan
 
 import numpy as np
 
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import HpcFlError
 from hpc_fl.training.evaluation.measure import Measure, Values, scores_of
@@ -75,13 +76,12 @@ class OwnModelScores:
         self._sums += sums if is_test_set else 0.0
         return sums
 
-    def on_shared_test(self, test: PartyStore, party: int, parts: int = 1) -> Values:
-        """Return the loaded model's sums (3, 2) on its part of the shared test set.
+    def on_shared_test(self, test: PartyStore, party: int, parts: int) -> Values:
+        """Return the loaded model's sums (3, 2) on its one of the shared test set's ``parts``.
 
-        The test set has at least ``parts`` parts. The sums are recorded if own models are tested on it.
+        The sums are recorded if own models are tested on that set.
         """
         is_test_set = self._test.shared
-        parts = max(parts, self._test.parts)
         metrics = self._metrics.alone() if is_test_set and self._metrics is not None else None
         test_part = part_of_test_set(test, party % parts, parts)
         sums = self._measure.total(test_part, observe=None if metrics is None else metrics.observe)
@@ -114,7 +114,8 @@ class OwnModelScores:
         except HpcFlError as error:  # It is raised on every rank.
             if self._test.monitored:
                 raise
-            _log.warning(f"warning: the metrics are not recorded for the parties' own models: {error}")
+            text = recorded("warning: the metrics are not recorded for the parties' own models")
+            _log.warning(f"{text}: {error}")  # The error may quote a sample.
             self._metrics = None
             return None
 

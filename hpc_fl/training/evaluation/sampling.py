@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore
+
+_SHARE_OF_RUN: Final = 0.1
+"""The share of a run's work that scoring its last round in full may add."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +43,39 @@ class ScoreSample:
         if size in (0, count):
             return np.arange(size)
         return np.sort(np.random.default_rng(party).choice(count, size, replace=False))
+
+
+class InFull(NamedTuple):
+    """Which sampled scores are computed again from all samples."""
+
+    test_set: bool
+    own_samples: bool
+
+
+@dataclass(frozen=True)
+class FullScoreCost:
+    """The work of scoring the last round in full, in forward passes of one sample. It is equal on all ranks.
+
+    Attributes:
+        per_round: The run's work in one round, with its share of the evaluations.
+        repeated: The work of any further evaluation, even if it takes the usual samples.
+        test_set: Every own model on the whole test set, or None if that is not to be done.
+        own_samples: Every party on all its own samples, or None likewise.
+    """
+
+    per_round: float
+    repeated: int
+    test_set: int | None
+    own_samples: int | None
+
+    def affordable(self, rounds: int) -> InFull:
+        """Return what a run of so many rounds scores in full. The test set comes first."""
+        budget = _SHARE_OF_RUN * rounds * self.per_round - self.repeated
+        takes_test_set = False
+        if self.test_set is not None and self.test_set <= budget:
+            takes_test_set = True
+            budget -= self.test_set
+        return InFull(takes_test_set, self.own_samples is not None and self.own_samples <= budget)
 
 
 def part_of_test_set(test: PartyStore, part: int, parts: int) -> PartyStore:

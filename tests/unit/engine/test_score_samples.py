@@ -10,6 +10,7 @@ from laws.training_laws import QUIET, config, run
 from torch import nn
 
 import hpc_fl
+from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.notices import EvaluationWatch
@@ -110,6 +111,94 @@ def test_under_gossip_the_notice_counts_the_parties_behind_each_score(tmp_path):
     assert sum(number >= 200 for number in evaluated) == 15 * 8
     notice = "15 parties, each on at most 8 of its own samples, and each party on at most 15 samples of the"
     assert notice in (tmp_path / "events.jsonl").read_text()
+
+
+LONG = {
+    "rounds": 12,
+    "parties": 4,
+    "cohort": "all",
+    "training": {"steps": 2, "batch_size": 16, "executor": "loop"},
+}
+PERSONAL = {"training": LONG["training"] | {"personal": ["1.*"]}}
+
+
+def train_mlp(transport, folder, *, resume=False, **changes):
+    """Return the result and the records of a run with 4 parties of 20 samples, and 24 test samples."""
+    x = np.random.default_rng(0).normal(size=(104, 5)).astype(np.float32)
+    y = (x[:, 0] > 0).astype(np.int64)
+    arrays = hpc_fl.from_arrays("random", x[24:], y[24:], x[:24], y[:24])
+    settings = hpc_fl.make_config(LONG | {"partition": "shuffle", "telemetry": QUIET} | changes)
+    model = lambda: nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 2))  # noqa: E731
+    result = Session(settings, transport, model=model, dataset=arrays, run_dir=folder, resume=resume).run()
+    return result, read_jsonl(folder / "metrics.jsonl")
+
+
+@pytest.fixture
+def costly(monkeypatch):
+    """Let a tiny model count as one whose scores must be sampled."""
+    monkeypatch.setattr("hpc_fl.engine.assemble.training.score_sample._is_cheap", lambda *_: False)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("changes", [{}, GOSSIP, PERSONAL], ids=["global", "gossip", "personal"])
+@pytest.mark.usefixtures("costly")
+def test_the_last_round_of_a_long_run_has_the_scores_of_all_samples(changes, tmp_path):
+    result, records = run_ranks(2, partial(train_mlp, folder=tmp_path / "default", **changes))[0]
+    exact, exact_records = run_ranks(
+        2, partial(train_mlp, folder=tmp_path / "all", evaluate={"samples": "all"}, **changes)
+    )[0]
+    assert ["sampled" in record for record in records] == [True] * 11 + [False]
+    for name in records[0]["sampled"]:
+        assert records[-1][name] == exact_records[-1][name]
+    assert result.outcome.scores == exact.outcome.scores
+    assert all(map(torch.equal, result.model.parameters(), exact.model.parameters()))
+    assert records[-1]["bytes_sent"].get("measuring") == exact_records[-1]["bytes_sent"].get("measuring")
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("changes", "sampled"),
+    [
+        ({"rounds": 2}, ["party_accuracy", "model_accuracy", "model_loss"]),
+        ({"rounds": 7}, ["party_accuracy"]),
+        ({"evaluate": {"samples": 8}}, ["party_accuracy", "model_accuracy", "model_loss"]),
+        (
+            {
+                "rounds": 99,
+                "evaluate": {"every": 1},
+                "stop": {"patience": 11, "loss": 0},
+                "training": LONG["training"] | {"optimizer": {"lr": 1e-30}},
+            },
+            None,
+        ),
+    ],
+    ids=["short", "only the test set", "a given number", "early stop"],
+)
+@pytest.mark.usefixtures("costly")
+def test_the_last_round_keeps_the_samples_that_cost_too_much_or_were_asked_for(changes, sampled, tmp_path):
+    _, records = train_mlp(solo(), tmp_path, **GOSSIP, **changes)
+    assert records[-1].get("sampled") == sampled
+    assert len(records) < 99
+
+
+@pytest.mark.usefixtures("costly")
+def test_an_extended_run_judges_its_former_last_round_by_the_sample(tmp_path):
+    def judgement(folder):
+        meta = read_manifest(max((folder / "checkpoints").glob("round-*"))).meta
+        return meta["best"], meta["goal"]
+
+    settings = GOSSIP | {"evaluate": {"monitor": "own_loss"}, "stop": {"patience": 50}}
+    _, straight = train_mlp(solo(), tmp_path / "straight", rounds=13, **settings)
+    first, records = train_mlp(solo(), tmp_path / "extended", **settings)
+    assert (
+        records[-1]["own_loss"]
+        != straight[11]["own_loss"]
+        == judgement(tmp_path / "extended")[1]["last"]["own_loss"]
+    )
+    again, _ = train_mlp(solo(), tmp_path / "extended", resume=True, **settings)
+    assert again.outcome.scores == first.outcome.scores
+    train_mlp(solo(), tmp_path / "extended", resume=True, rounds=13, **settings)
+    assert judgement(tmp_path / "extended") == judgement(tmp_path / "straight")
 
 
 def test_a_given_number_of_samples_holds_for_every_party(tmp_path):

@@ -152,6 +152,14 @@ def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, s
     return {"gossip_rule": choice.rule, "gossip_method": choice.rule}
 
 
+def recorded_momentum(context: ExchangeContext, schedule: Schedule) -> dict[str, float]:
+    """Return the record's ``gossip_momentum``, for the share that the codec loses of a Gaussian update."""
+    run, choice = _choice_of(context, schedule, context.model.shared)
+    if choice.models.method != "lookahead" or run.n <= 1:
+        return {}
+    return {"gossip_momentum": choice.models.damping.momentum(1 - run.sent_share, run.period)}
+
+
 def gossip_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:
     """Yield the warnings about the run's strategy, codec and method on its graph."""
     for text in warnings_of(*_choice_of(context, schedule, context.model.shared), measures_mixing=True):

@@ -14,6 +14,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.source import has_soft_labels
 from hpc_fl.engine.addons.run_hooks import run_hooks
@@ -21,7 +22,7 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.parts import import_function
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.assemble.training.own_models import choose_own_test
-from hpc_fl.engine.assemble.training.score_sample import plan_party_scoring
+from hpc_fl.engine.assemble.training.score_sample import full_score_cost, plan_party_scoring
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.engine.rounds.monitor import OWN
 from hpc_fl.errors import ConfigError, few
@@ -126,6 +127,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
     has_metrics = metrics is not None or context.scorer is not None
     spread = scoring.enabled
     sampled = None if scoring.test_sample is None else scoring.test_sample.size
+    own_test = choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled)
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -141,9 +143,10 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         people=parties.people,
         local=context.config.data.local,
         masking=_masking(context),
-        own_test=choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled),
+        own_test=own_test,
         sample=scoring.sample,
         test_sample=scoring.test_sample,
+        full_cost=full_score_cost(context, scoring, own_test),
         function=context.scorer,
         **options,
     )
@@ -153,7 +156,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
     if evaluator.pooling.withheld is not None:
         _require_watched_score(context.config, evaluator)
         if context.world.rank == 0:
-            _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
+            _log.warning(recorded(f"warning: the run withholds {evaluator.pooling.withheld}"))
 
     _warn_of_misread_soft_labels(context)  # Such a model may fail on the test set's classes below.
     if _knows_watched_scores(context):
@@ -174,10 +177,11 @@ def _warn_of_misread_soft_labels(context: RunContext) -> None:
     task = context.model.call.task
     is_other_task = isinstance(context.work.loss, OwnLoss) and task in ("bce", "mse")
     if is_other_task and has_soft_labels(context.parties.dataset.train) and context.world.rank == 0:
-        _log.warning(
+        text = (
             f"warning: the targets are soft class labels, but the model's own loss for them is {task}. For a "
             "classifier, set training.loss=cross_entropy."
         )
+        _log.warning(recorded(text))
 
 
 def _knows_watched_scores(context: RunContext) -> bool:
@@ -327,8 +331,11 @@ def _party_score_notices(context: RunContext) -> Iterator[str]:
     if config.evaluate.parties and judged.on_demand and not scoring.enabled:
         yield "parties are not scored on their training samples (evaluate.parties): rounds read few"
     elif limits and has_scores:
+        last_round = ""
+        if full_score_cost(context, scoring, None) is not None:
+            last_round = "The last round takes all samples, if that adds at most a tenth to the run. "
         yield (
-            f"the parties' scores come from a fixed sample: {limits}. "
+            f"the parties' scores come from a fixed sample: {limits}. {last_round}"
             "evaluate.samples sets another number, or all."
         )
 

@@ -14,8 +14,10 @@ from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.config.modes import Mode
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.training.own_models import is_personalised
-from hpc_fl.training.evaluation.sampling import ScoreSample
+from hpc_fl.training.evaluation.own_models import OwnTest
+from hpc_fl.training.evaluation.sampling import FullScoreCost, ScoreSample
 
 _PASSES_ON_TRAINING_SAMPLES: Final = 0.1
 """The parties' scores on their training samples take this many forward passes for each sample that has
@@ -23,6 +25,8 @@ trained since the last evaluation. Training a sample costs two to three, so that
 """
 _PASSES_ON_TEST_SAMPLES: Final = 0.5
 """Likewise on test samples: at most a quarter. These scores can stop a run or choose a checkpoint."""
+_PASSES_TO_TRAIN: Final = 2
+"""The least that training a sample costs, which is that of a model whose weights are mostly frozen."""
 _LEAST_SAMPLES: Final = 8
 _LEAST_PARTIES: Final = 10
 """A spread over fewer samples or parties would be mostly noise. These limits override those above."""
@@ -76,13 +80,59 @@ def plan_party_scoring(context: RunContext) -> PartyScoring:
     if config.evaluate.samples == "all" or parties.recipe is not None:
         return PartyScoring(True)
 
-    test_samples = 0  # Under gossip, each party's model is also scored on the test set.
-    if config.mode is Mode.GOSSIP:
-        test_samples = int(parties.sizes.sum()) if parties.test is None else len(parties.test)
+    # Under gossip, each party's model is also scored on the test set.
+    test_samples = _test_samples(context) if config.mode is Mode.GOSSIP else 0
     test_sample = _sample(context, _PASSES_ON_TEST_SAMPLES, test_samples)
     if judged.held_out or parties.test is None:  # The parties' own samples are test samples.
         return PartyScoring(True, test_sample, test_sample)
     return PartyScoring(True, _sample(context, _PASSES_ON_TRAINING_SAMPLES, 0), test_sample)
+
+
+def full_score_cost(
+    context: RunContext, scoring: PartyScoring, own_test: OwnTest | None
+) -> FullScoreCost | None:
+    """Count the work of scoring the last round in full, or return None if the run must keep its samples."""
+    config = context.config
+    if config.evaluate.samples is not None or context.scorer is not None:
+        return None
+    # A second sum over other rows of a site would reveal the rows in which the two differ.
+    if config.data.local or config.exchange.secure is not None:
+        return None
+
+    sizes = context.parties.sizes
+    test_samples = _test_samples(context)
+    evaluation = test_samples  # The passes of a usual evaluation, of which these score the global model.
+
+    own_samples = None
+    if scoring.sample is not None and scoring.sample.of_own_samples:
+        scored = sorted(scoring.sample.parties or range(config.parties))
+        evaluation += int(np.minimum(sizes[scored], scoring.sample.size).sum())
+        if not is_private(config):  # The scores have no noise, so they cover no further private rows.
+            own_samples = int(sizes.sum())
+    elif scoring.enabled and not context.parties.judged.held_out:
+        evaluation += int(sizes.sum())
+
+    test_set = None
+    all_on_test_set = config.parties * test_samples
+    if scoring.test_sample is not None and scoring.test_sample.of_test_set:
+        evaluation += len(scoring.test_sample.parties or sizes) * min(test_samples, scoring.test_sample.size)
+        test_set = all_on_test_set
+    elif own_test is not None and own_test.parts > 1:
+        evaluation += all_on_test_set // own_test.parts
+        test_set = all_on_test_set
+    elif config.mode is Mode.GOSSIP or (own_test is not None and own_test.shared):
+        evaluation += all_on_test_set
+    if is_private(config) and context.parties.test is None:
+        test_set = None
+
+    per_round = _PASSES_TO_TRAIN * _trained_per_round(context) + evaluation / (config.evaluate.every or 1)
+    return FullScoreCost(per_round, evaluation, test_set, own_samples)
+
+
+def _test_samples(context: RunContext) -> int:
+    """Return the size of the test set. If the parties hold it, their training samples stand for it."""
+    parties = context.parties
+    return int(parties.sizes.sum()) if parties.test is None else len(parties.test)
 
 
 def _sample(context: RunContext, passes_per_trained: float, test_samples: int) -> ScoreSample | None:
