@@ -18,6 +18,8 @@ TIMEOUT = "With --cluster: the seconds after which a check counts as hung (defau
 REQUIRE = "A condition for every row: 'accuracy>=0.9'; also loss, bytes, seconds or your metric. Repeatable."
 BASELINE = "A run or sweep. No row's accuracy may be more than --tolerance below its accuracy."
 RANKS = "The number of ranks of the run, among which the parties are divided; default: the fewest possible."
+SUMMARY = "Write the table to this file: .csv, .md (Markdown) or .tex (LaTeX). Repeatable."
+CURVES = "Write one line per run and round to this CSV file."
 BY = "Also split rows by comm.threads or training.executor, which may be auto-selected. Repeatable."
 
 
@@ -55,12 +57,18 @@ def report(run_dir: Folder) -> None:
     typer.echo(write_report(run_dir))
 
 
-@app.command(epilog=examples("compare runs/dense runs/topk --to 0.9 -o accuracy.png"))
+@app.command(
+    epilog=examples(
+        "compare runs/dense runs/topk --to 0.9 -o accuracy.png", "compare runs/sweep --summary table.tex"
+    )
+)
 def compare(
     runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs or sweeps.")],
     to: Annotated[
         float | None, typer.Option("--to", help="Also show the rounds, bytes and time to this accuracy: 0.9.")
     ] = None,
+    summary: Annotated[list[Path] | None, typer.Option("--summary", help=SUMMARY)] = None,
+    curves: Annotated[Path | None, typer.Option("--curves", help=CURVES)] = None,
     csv: Annotated[
         Path | None, typer.Option("--csv", help="Write one line per run to this CSV file.")
     ] = None,
@@ -76,19 +84,19 @@ def compare(
 ) -> None:
     """Compare runs in a table or a plot.
 
-    Runs that differ only in their seed form one row, with mean and spread.
+    Runs that differ only in their seed form one row, with mean and standard deviation.
 
     Exit codes: 0 done, 1 a row does not meet --require or --baseline, 2 invalid input.
     """
-    from hpc_fl.engine.report import comparison
-    from hpc_fl.engine.report.groups import read_groups, unfinished, without_rounds
+    from hpc_fl.engine.report import comparison, table_files
+    from hpc_fl.engine.report.groups import read_groups, unfinished, warned, without_rounds
 
-    if csv is not None:
-        require_output("--csv", csv)
-    if output is not None:
-        require_output("--output", output)
-    if csv is not None and output is not None and csv.resolve() == output.resolve():
-        raise ConfigError(f"--csv and --output are both {csv}; give each its own file")
+    summaries = summary or []
+    for path in summaries:
+        if path.suffix.lower() not in table_files.SUMMARY_SUFFIXES:
+            raise ConfigError(f"--summary: got {path}, expected a name that ends in .csv, .md or .tex")
+    outputs = [("--csv", csv), ("--output", output), ("--curves", curves)]
+    _require_outputs([*outputs, *(("--summary", path) for path in summaries)])
     groups = read_groups(runs, by or [])
     requirements = [comparison.Requirement.parse(text, groups) for text in require or []]
     if baseline is not None:
@@ -99,17 +107,34 @@ def compare(
     if mixed := sorted({key for group in groups for key in group.mixed}):
         typer.echo(f"runs of a row differ in {', '.join(mixed)} too: --by {mixed[0]} tells them apart")
     if csv is not None:
-        comparison.write_csv(groups, to, csv)
+        table_files.write_runs(groups, to, csv)
+    for path in summaries:
+        table_files.write_summary(groups, to, path)
+    if curves is not None:
+        table_files.write_curves(groups, curves)
     if output is not None:
-        comparison.draw(groups, output)
+        from hpc_fl.engine.report.comparison_plot import draw  # with matplotlib
+
+        draw(groups, output)
 
     failures = [line for requirement in requirements for line in requirement.failures(groups)]
     incomplete = [f"left out: {path} has not finished a round" for path in without_rounds(runs)]
     incomplete += unfinished(groups)
-    if lines := [*failures, *incomplete]:
+    if lines := [*warned(groups), *failures, *incomplete]:
         typer.echo("\n".join(lines), err=True)
     if failures or (requirements and incomplete):  # An unfinished run meets no requirement.
         raise typer.Exit(EXIT_FAILURE)
+
+
+def _require_outputs(outputs: list[tuple[str, Path | None]]) -> None:
+    """Raise ConfigError unless each option that is given names a file of its own that may be written."""
+    option_by_file: dict[Path, str] = {}
+    for option, path in outputs:
+        if path is None:
+            continue
+        require_output(option, path)
+        if (other := option_by_file.setdefault(path.resolve(), option)) != option:
+            raise ConfigError(f"{other} and {option} are both {path}; give each its own file")
 
 
 @app.command(epilog=examples("data partition.alpha=0.1 -o labels.png"))

@@ -71,7 +71,7 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
 
     Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
-    from hpc_fl.engine.report.canvas import INK, STACK, grid, legend_beside, plotting, save_figure
+    from hpc_fl.engine.report.canvas import INK, STACK, grid, legend_beside, literal, plotting, save_figure
 
     ranks = list(by_ranks)
     configured = [forecasts[0] for forecasts in by_ranks.values()]
@@ -88,7 +88,9 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
         phase_axis.set(title=f"A round by phase: {configured[-1].codec}, {configured[-1].how}")
         for index, (name, points) in enumerate(curves.items()):
             colour = (INK, *STACK)[index % (1 + len(STACK))]
-            exchange_axis.plot(*zip(*points, strict=True), "o-", color=colour, markersize=3, label=name)
+            exchange_axis.plot(
+                *zip(*points, strict=True), "o-", color=colour, markersize=3, label=literal(name)
+            )
         exchange_axis.set(title="Encoding and exchange, by codec and collective", yscale="log")
         for axis in (phase_axis, exchange_axis):
             axis.set(xlabel="ranks", ylabel="seconds")

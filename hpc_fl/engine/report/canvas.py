@@ -53,6 +53,8 @@ _STYLE: Final[dict[Any, Any]] = {
     "text.color": INK,
     "legend.frameon": False,
     "legend.fontsize": 9,
+    "legend.title_fontsize": 9,
+    "legend.handlelength": 3.5,  # Long enough to show a pattern of dashes beside a marker.
     "lines.linewidth": 1.7,
     "path.simplify_threshold": 0.5,
     # Text stays text: small files, and it can be searched and copied.
@@ -88,6 +90,15 @@ def grid(
     return figure, [list(row) for row in axes]
 
 
+def literal(text: str) -> str:
+    """Escape a user's text, so that matplotlib draws it as it is.
+
+    Dollar signs would enclose a formula, and a legend would skip a label that starts with an underscore.
+    """
+    escaped = text.replace("$", r"\$")
+    return f"\N{ZERO WIDTH SPACE}{escaped}" if escaped.startswith("_") else escaped
+
+
 def integer_ticks(axis: Axes) -> None:
     """Put the ticks of the x axis at whole numbers."""
     axis.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
@@ -110,11 +121,12 @@ def legend_beside(axis: Axes) -> None:
     axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), reverse=True)
 
 
-def legend_below(figure: Figure, axis: Axes) -> None:
+def legend_below(figure: Figure, axis: Axes, title: str | None = None) -> None:
     """Add the legend of ``axis`` below the figure, in as many columns as fit, and make room for it."""
     for columns in (4, 3, 2, 1):
         figure.legends.clear()
-        drawn = figure.legend(*axis.get_legend_handles_labels(), loc="outside lower center", ncols=columns)
+        handles, labels = axis.get_legend_handles_labels()
+        drawn = figure.legend(handles, labels, loc="outside lower center", ncols=columns, title=title)
         box = drawn.get_window_extent()
         if box.width < 0.95 * figure.bbox.width:  # An SVG's font may be wider.
             break
@@ -122,10 +134,14 @@ def legend_below(figure: Figure, axis: Axes) -> None:
 
 
 def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **style: Any) -> None:
-    """Plot a downsampled line, with markers if it has few points, so that a single point is visible."""
+    """Plot a downsampled line, with markers if it has few points, so that a single point is visible.
+
+    Markers would hide a pattern of dashes, so such a line has only one, at its end.
+    """
     x, y = downsample(x, y)
     marker = "o" if len(x) <= _FEW_POINTS else ""
-    axis.plot(x, y, line, **{"marker": marker, "markersize": 3.5, **style})
+    marked = None if line == "-" else [-1]
+    axis.plot(x, y, line, **{"marker": marker, "markersize": 3.5, "markevery": marked, **style})
 
 
 def bins(count: int, most: int = _MOST_BARS) -> list[tuple[int, int]]:

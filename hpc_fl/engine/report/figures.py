@@ -90,8 +90,15 @@ def _draw_panel(axis: Axes, run: RunRecords, label: str, x: str = "round", unit:
         costs, values = run.series(key, x)
         if values:
             estimated = run.estimated_rounds and key in ("accuracy", "loss")
-            named = {"label": "test, partly estimated"} if estimated else {}
+            named = {"label": "test, partly estimated" if estimated else style["label"] + _sampling(run, key)}
             curve(axis, [cost / unit for cost in costs], values, **style | named)
+
+
+def _sampling(run: RunRecords, key: str) -> str:
+    """Return the end of a score's label, which says whether its values come from a sample."""
+    if key not in run.totals.ever_sampled:
+        return ""
+    return ", sampled" if key in run.totals.sampled else ", sampled before the end"
 
 
 def user_metrics(run: RunRecords) -> Figure | None:
@@ -108,7 +115,9 @@ def user_metrics(run: RunRecords) -> Figure | None:
             continue
         curve(axis, *run.series(key), color=BLUE)
         axis.set_xlabel("round")
-        axis.set_ylabel(key.replace(METRICS, "", 1), parse_math=False)
+        axis.set_ylabel(
+            key.replace(METRICS, "", 1) + _sampling(run, key).replace(", ", ",\n"), parse_math=False
+        )
         integer_ticks(axis)
     return figure
 
@@ -119,7 +128,7 @@ def party_spread(run: RunRecords) -> Figure | None:
     if not rows:
         return None
     figure, [[axis]] = grid(1, 1, height=3.2)
-    _draw_spread(axis, rows, "party", "min")
+    _draw_spread(axis, rows, "party", "min", _sampling(run, "party_accuracy"))
     axis.set(xlabel="round", ylabel=f"accuracy on own {run.party_samples}")
     integer_ticks(axis)
     canvas.legend_beside(axis)
@@ -142,7 +151,7 @@ def consensus(run: RunRecords) -> Figure | None:
 
     if shown is not None:
         key, models, worst = shown
-        _draw_spread(others[0], _spreads(run, models), "model", worst)
+        _draw_spread(others[0], _spreads(run, models), "model", worst, _sampling(run, models))
         label = "consensus model, partly estimated" if run.estimated_rounds else "consensus model"
         curve(others[0], *run.series(key), color=INK, markersize=2.5, label=label)
         others[0].set(xlabel="round", ylabel=f"{key} on held-out samples")
@@ -156,7 +165,7 @@ def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
     return list(zip(*map(run.history.series[key].column, ("round", *SPREAD)), strict=True))
 
 
-def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str) -> None:
+def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str, sampling: str) -> None:
     """Plot the mean and bands of non-empty ``rows``, labelled with ``noun``. ``worst`` is "min" or "max"."""
     x, low, mean, high, deviation = canvas.downsample(*zip(*rows, strict=True))
     below = [max(bound, centre - std) for bound, centre, std in zip(low, mean, deviation, strict=True)]
@@ -165,9 +174,9 @@ def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: st
     axis.fill_between(
         x, below, above, color=BLUE, alpha=0.27, linewidth=0, label="mean ± 1 standard deviation"
     )
-    curve(axis, x, mean, color=BLUE, label="mean")
+    curve(axis, x, mean, color=BLUE, label=f"mean{sampling}")
     end = low if worst == "min" else high
-    curve(axis, x, end, "--", color=VERMILION, markersize=2.5, label=f"worst {noun}")
+    curve(axis, x, end, "--", color=VERMILION, markersize=2.5, label=f"worst {noun}{sampling}")
 
 
 def time_by_phase(run: RunRecords) -> Figure | None:

@@ -18,6 +18,8 @@ from pydantic import (
     model_validator,
 )
 
+from hpc_fl.checkpoint.migrations import infer_format, migrate_config
+from hpc_fl.config.load import parse_yaml
 from hpc_fl.core.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, StagesRan
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.core.telemetry.totals import Totals
@@ -44,6 +46,7 @@ class ScoreFields(BaseModel):
     calibration_error: float | None = None
     confusion: dict[str, int] = {}
     estimated: list[str] = []
+    sampled: list[str] = []
     positive: str = ""
     by_target: dict[str, "ScoreFields"] = {}
     rmse: float | None = None
@@ -75,6 +78,7 @@ class _Record(ScoreFields):
     bytes_simulated: int = 0
     gossip_method: str = ""
     gossip_step: float | None = None
+    gossip_momentum: float | None = None
     seconds: dict[str, float] = {}
     round_seconds: float = 0.0
     train_loss: float | None = None
@@ -184,6 +188,19 @@ class RunRecords:
             return dict(json.loads(self.versions or "{}"))
         except (ValueError, TypeError):
             return {}
+
+    @cached_property
+    def configuration(self) -> dict[str, Any]:
+        """The content of config.yaml in today's format. Raises :class:`ConfigError` if there is none."""
+        try:
+            tree = parse_yaml(self.config or "", self.path)
+        except ConfigError:
+            tree = {}
+        if not tree:
+            raise ConfigError(
+                f"{self.path}: its config.yaml is missing or damaged, by which runs are compared"
+            )
+        return migrate_config(tree, self.path, infer_format(self.facts))
 
     @property
     def given(self) -> list[str]:

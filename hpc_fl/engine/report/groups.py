@@ -4,7 +4,7 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from heapq import merge
 from itertools import groupby
@@ -13,14 +13,15 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final, NamedTuple
 
-from hpc_fl.checkpoint.migrations import infer_format, migrate_config
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
-from hpc_fl.config.load import parse_yaml
+from hpc_fl.core.telemetry.jsonl import EVENTS_FILE
 from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.report.history import Cost, Series, with_costs
+from hpc_fl.engine.report.resolved import differing_keys, resolved_values
+from hpc_fl.engine.report.warned import warnings_of
 from hpc_fl.engine.rundir import RunDir
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, escape_controls, few
 
 _IGNORED_KEYS: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoint", "max_failed_rounds")
 """Keys that are ignored when grouping, because they concern only a run's seed, name or outputs."""
@@ -31,6 +32,7 @@ COMMON_NAMES: Final = {("exchange.codec", "identity"): "dense", ALLREDUCE: "allr
 """What tables and legends call the settings whose values do not explain themselves."""
 IDLE: Final = "encodes nothing on one rank"
 _FROM_PYTHON: Final = " from Python"
+_MOST_WARNINGS: Final = 3
 
 
 def _last(key: str, run: RunRecords) -> float:
@@ -86,10 +88,10 @@ class CurvePoint(NamedTuple):
 
 
 class ExchangeKind(NamedTuple):
-    """The codec of a group's runs, and whether they gossip."""
+    """The codec of a group's runs, and their topology, which is "null" for an allreduce."""
 
     codec: str
-    is_gossip: bool
+    topology: str
 
 
 @dataclass(frozen=True)
@@ -100,15 +102,18 @@ class RunGroup:
         settings: The keys and values that distinguish this group from the others.
         runs: The runs.
         mixed: The keys of :data:`AUTOMATIC_KEYS` whose values differ among these runs.
+        resolved: The values in effect of the keys that some runs leave at ``auto``, if the runs differ in
+            them. A value lists several if this group's own runs differ.
     """
 
     settings: Mapping[str, str]
     runs: Sequence[RunRecords]
     mixed: Sequence[str] = ()
+    resolved: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
-        """The group's distinguishing settings as on a command line, for legends and messages."""
+        """The group's distinguishing settings as on a command line, for messages."""
         typed = " ".join(_as_typed(key, value) for key, value in self.settings.items())
         if names := [name for setting, name in COMMON_NAMES.items() if setting in self.settings.items()]:
             typed += f" ({' '.join(names)})"
@@ -116,10 +121,34 @@ class RunGroup:
 
     @property
     def exchange_kind(self) -> ExchangeKind:
-        """The runs' codec and whether they gossip, even if the other groups have the same."""
+        """The runs' codec and topology, even if the other groups have the same."""
         settings = _settings(self.runs[0])
-        is_gossip = settings.get("exchange.topology", "null") != "null"
-        return ExchangeKind(settings.get("exchange.codec", "identity"), is_gossip)
+        return ExchangeKind(
+            settings.get("exchange.codec", "identity"), settings.get("exchange.topology", "null")
+        )
+
+    @property
+    def is_simulated(self) -> bool:
+        """Whether the bytes of training are those that the parties of a single rank would have sent."""
+        return any(run.totals.simulated for run in self.runs)
+
+    @property
+    def warned_runs(self) -> int:
+        """The number of runs that have warned."""
+        return sum(bool(warnings_of(run.path)) for run in self.runs)
+
+    @property
+    def seeds(self) -> int:
+        """The number of different seeds among the runs."""
+        return len({run.configuration.get("seed") for run in self.runs})
+
+    def has_score(self, score: str) -> bool:
+        """Return whether any run has recorded the score, even as NaN."""
+        return any(score in run.history.last_with or score in metrics_of(run) for run in self.runs)
+
+    def is_inexact(self, score: str) -> bool:
+        """Return whether any run's last value of a score comes from a sample or an estimate."""
+        return any(score in run.totals.sampled | run.totals.estimated for run in self.runs)
 
     def shown(self, key: str) -> str:
         """Return a setting's value, or "" if these runs have no such key."""
@@ -167,6 +196,16 @@ def _as_typed(key: str, value: str) -> str:
     return f"{key}={value}"
 
 
+def setting_keys(groups: Sequence[RunGroup]) -> list[str]:
+    """Return the keys of the settings in which the groups differ."""
+    return list(dict.fromkeys(key for group in groups for key in group.settings))
+
+
+def metric_names(groups: Sequence[RunGroup]) -> list[str]:
+    """Return the keys of the user's metrics that any run has."""
+    return list(dict.fromkeys(name for group in groups for run in group.runs for name in metrics_of(run)))
+
+
 def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     """Return the mean and the sample standard deviation (0 for one value); NaN unless all are finite."""
     if not all(map(isfinite, values)):
@@ -204,7 +243,14 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
         ([run for run, _ in members], [run_settings for _, run_settings in members])
         for members in by_settings.values()
     ]
-    _name_sections([run_settings for _, settings in groups for run_settings in settings])
+    all_settings = [run_settings for _, settings in groups for run_settings in settings]
+    _name_sections(all_settings)
+    resolved = {run.path: resolved_values(run) for runs, _ in groups for run in runs}
+    auto_keys = [
+        key
+        for key in differing_keys(list(resolved.values()))
+        if any(run_settings.get(key) == "auto" for run_settings in all_settings)
+    ]
     # An option is not listed if all groups that have it agree: the component's name already differs.
     keys = _varying_keys([settings[0] for _, settings in groups])
     return [
@@ -216,9 +262,14 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
             },
             runs,
             _varying_keys(settings),
+            {key: _values_of(key, [resolved[run.path] for run in runs]) for key in auto_keys},
         )
         for runs, settings in groups
     ]
+
+
+def _values_of(key: str, by_run: Sequence[Mapping[str, str]]) -> str:
+    return " or ".join(dict.fromkeys(values[key] for values in by_run if key in values))
 
 
 def _name_sections(settings: Sequence[dict[str, str]]) -> None:
@@ -255,6 +306,19 @@ def unfinished(groups: Sequence[RunGroup]) -> list[str]:
     return [f"not finished: {run.path}, round {run.history.end.round:.0f}, {run.state}" for run in runs]
 
 
+def warned(groups: Sequence[RunGroup]) -> list[str]:
+    """Return a message for each of the runs' first warnings, with the runs that have given it."""
+    runs_by_text: dict[str, list[Path]] = {}
+    for group in groups:
+        for run in group.runs:
+            texts = warnings_of(run.path)
+            if len(texts) > _MOST_WARNINGS:
+                texts = [*texts[:_MOST_WARNINGS], f"further warnings are in {EVENTS_FILE}"]
+            for text in texts:
+                runs_by_text.setdefault(text, []).append(run.path)
+    return [escape_controls(f"warning: {text}\n  in {few(runs, 20)}") for text, runs in runs_by_text.items()]
+
+
 def _runs_in(folder: Path) -> list[Path]:
     """Return the runs in a run or sweep folder that finished a round, or raise :class:`ConfigError`."""
     if not folder.is_dir():
@@ -282,15 +346,7 @@ def _settings(run: RunRecords) -> dict[str, str]:
 
     An unfinished run gets ``rounds`` such as "3 of 8", so that it is not averaged with finished runs.
     """
-    try:
-        tree = parse_yaml(run.config or "", run.path)
-    except ConfigError:
-        tree = {}
-    if not tree:
-        raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
-
-    tree = migrate_config(tree, run.path, infer_format(run.facts))
-    flat = {**dict(_flatten(tree)), "ranks": str(run.history.first.get("world_size", ""))}
+    flat = {**dict(_flatten(run.configuration)), "ranks": str(run.history.first.get("world_size", ""))}
     if not run.finished:
         flat["rounds"] = f"{run.history.end.round:.0f} of {flat.get('rounds')}"
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import re
-from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +16,7 @@ from hpc_fl import data
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
-from hpc_fl.core.outputs import replacing
+from hpc_fl.core.spreadsheets import escape_formula, write_csv
 from hpc_fl.data.source import Array, ArraySource
 from hpc_fl.engine.assemble.models.model import make_model
 from hpc_fl.engine.rundir import GIVEN, RunDir
@@ -38,7 +36,6 @@ _ENCODED_CELLS: Final = 2**25
 """The number of model inputs that are encoded at a time."""
 _READS_AS_TODAY: Final = 4
 """The first run format whose cells were read by today's rules."""
-_FORMULA_PREFIXES: Final = ("=", "+", "-", "@", "\t", "\r")
 _PLAIN_ID: Final = re.compile(r"[-+][\w+/=.-]*")
 """An id that begins like a formula but can call nothing, as some Base64 pseudonyms do."""
 
@@ -219,27 +216,3 @@ def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> N
     header += scores.names
     ids = scores.ids or map(str, range(1, len(scores.values) + 1))
     write_csv(output, header, (line(*pair) for pair in zip(ids, scores.values, strict=True)))
-
-
-def write_csv(output: Path, header: Sequence[str], lines: Iterable[Sequence[str]]) -> None:
-    """Write a CSV file in UTF-8. Raise DataError if that fails."""
-    try:
-        with replacing(output) as draft, draft.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.writer(file)
-            writer.writerow(map(escape_formula, header))
-            writer.writerows(lines)
-    except OSError as error:
-        raise DataError(f"{output}: {error.strerror}") from error
-
-
-def escape_formula(word: str) -> str:
-    """Escape text that a spreadsheet would run as a formula."""
-    return f"'{word}" if word.startswith(_FORMULA_PREFIXES) and not _is_number(word) else word
-
-
-def _is_number(word: str) -> bool:
-    try:
-        float(word)
-    except ValueError:
-        return False
-    return True

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 from torch import Tensor
 
+from hpc_fl.core.spreadsheets import escape_formula, write_csv
 from hpc_fl.engine.rundir import GIVEN, RunDir
 from hpc_fl.errors import ConfigError
-from hpc_fl.sites.export.apply import escape_formula, write_csv
 from hpc_fl.tables import Preprocessor
 from hpc_fl.tables.preprocessing.profile import Floats
 

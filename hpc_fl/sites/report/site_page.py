@@ -40,11 +40,12 @@ def own_scores(site: RunRecords) -> Figure | None:
     if not keys:
         return None
 
+    is_sampled = any("by_party" in scores.get("sampled", ()) for _, scores in overall)
+    sampling = ", sampled" if is_sampled else ""
     figure, [axes] = grid(1, len(keys), height=3.2)
     for axis, key in zip(axes, keys, strict=True):
         for (name, line), colour in zip(lines.items(), canvas.STACK, strict=False):
-            # matplotlib would read text between dollar signs as a formula.
-            _draw(axis, line, key, name.replace("$", r"\$"), colour, "-")
+            _draw(axis, line, key, canvas.literal(name) + sampling, colour, "-")
         _draw(axis, overall, key, "all sites", INK, "--")
         axis.set(xlabel="round", ylabel=_PANELS[key])
         integer_ticks(axis)

@@ -1,5 +1,6 @@
 """A user's function in place of the built-in evaluation."""
 
+import csv
 import random
 import re
 from collections import Counter
@@ -317,7 +318,8 @@ def test_compare_shows_and_checks_the_metrics(tmp_path):
     passed = CliRunner().invoke(app, [*command, "metrics/wer<=0.3"])
     assert passed.exit_code == 0
     assert re.search(r"metrics/wer.*0\.2500", passed.output, re.DOTALL)
-    assert re.search(r",metrics/wer\n.*,0\.25\n", (tmp_path / "runs.csv").read_text())
+    (row,) = csv.DictReader((tmp_path / "runs.csv").read_text().splitlines())
+    assert row["metrics/wer"] == "0.25"
     assert CliRunner().invoke(app, [*command, "metrics/wer<=0.2"]).exit_code == 1
 
 

@@ -146,7 +146,7 @@ def draw(curves: Sequence[Curve], paths: Sequence[Path]) -> None:
         model = f"{curves[0].anchor.row.get('name') or 'Training'}, {sizes} parameters."
         columns = round(_CHARACTERS_PER_INCH * figure.get_figwidth())
         caption = textwrap.fill(" ".join([model, *facts(curves)]), columns)
-        figure.suptitle(caption, x=0.005, horizontalalignment="left", fontsize="medium")
+        figure.suptitle(canvas.literal(caption), x=0.005, horizontalalignment="left", fontsize="medium")
         for path in paths:
             canvas.save_figure(figure, path)
 

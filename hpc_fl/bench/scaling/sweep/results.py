@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from hpc_fl.config import Config
 from hpc_fl.core.outputs import replace_durably
+from hpc_fl.core.spreadsheets import escape_formula, unescape_formula
 from hpc_fl.core.versions import git_commit
 from hpc_fl.errors import ConfigError
 
@@ -50,7 +51,7 @@ class SweepResults:
                 reader = csv.DictReader(file)
                 if not self._here.keys() <= set(reader.fieldnames or ()):
                     raise ConfigError(f"csv: {path} is another table; give a new file")
-                self._rows = list(reader)
+                self._rows = [{key: unescape_formula(str(row[key] or "")) for key in row} for row in reader]
 
     def last_sweep(self) -> list[dict[str, str]]:
         """Return the rows that the newest sweep has shown, whatever its machine and commit."""
@@ -79,7 +80,7 @@ class SweepResults:
         columns = list(dict.fromkeys(key for stored in self._rows for key in stored))
         writer = csv.DictWriter(text, columns)
         writer.writeheader()
-        writer.writerows(self._rows)
+        writer.writerows({key: escape_formula(cell) for key, cell in stored.items()} for stored in self._rows)
         try:
             replace_durably(self._path, text.getvalue().encode())
         except OSError as error:

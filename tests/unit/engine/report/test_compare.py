@@ -6,12 +6,14 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
+from html import escape
 from itertools import permutations, product
 from pathlib import Path
 
 import numpy as np
 import pytest
 from laws.training_laws import config
+from markdown_it import MarkdownIt
 from rich.console import Console
 from typer.testing import CliRunner
 
@@ -19,7 +21,9 @@ from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.cli import app
 from hpc_fl.config import dump_config, make_config
 from hpc_fl.data import from_arrays
-from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, draw, table
+from hpc_fl.engine.report import write_report
+from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, table
+from hpc_fl.engine.report.comparison_plot import draw
 from hpc_fl.engine.report.groups import COMMON_NAMES, RunGroup, read_groups
 from hpc_fl.engine.session import train
 from hpc_fl.errors import ConfigError
@@ -215,7 +219,7 @@ def test_a_run_that_has_no_round_yet_is_named_and_meets_nothing(sweep: Path) -> 
 def test_a_picture_is_drawn_and_another_suffix_refused(sweep: Path, tmp_path: Path) -> None:
     groups = read_groups([sweep])
     draw(groups, tmp_path / "x.svg")
-    assert "codec=topk" in (tmp_path / "x.svg").read_text()
+    assert ">topk<" in (tmp_path / "x.svg").read_text()
     with pytest.raises(ConfigError, match="cannot be written"):
         draw(groups, tmp_path / "x.docx")
 
@@ -351,3 +355,123 @@ def test_seeds_of_a_data_set_from_python_share_a_row_although_their_parties_diff
         data = from_arrays("mine", x[:samples], y[:samples], x, y)
         train(config(seed=seed, rounds=1), dataset=data, run_dir=tmp_path / str(seed))
     assert [len(group.runs) for group in read_groups(sorted(tmp_path.iterdir()))] == [2, 1]
+
+
+def add_to_records(run: Path, **entries: object) -> None:
+    records = [json.loads(line) | entries for line in (run / "metrics.jsonl").read_text().splitlines()]
+    (run / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+def compare(folder: Path, **files: str) -> str:
+    """Compare the runs in ``folder / "sweep"``, write the files of these options, and return the output."""
+    options = [f"--{option}={folder / name}" for option, names in files.items() for name in names.split()]
+    done = CliRunner().invoke(app, ["compare", str(folder / "sweep"), *options], env={"COLUMNS": "300"})
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def rows_of(path: Path) -> list[dict[str, str]]:
+    with path.open(newline="") as lines:
+        return list(csv.DictReader(lines))
+
+
+def test_the_summary_has_the_mean_and_the_sample_standard_deviation_in_each_format(sweep, tmp_path):
+    for run, loss in (("identity-0", -1.0), ("identity-1", -3.0)):
+        add_to_records(sweep / run, loss=loss)
+    compare(tmp_path, summary="table.csv table.md table.tex")
+    dense, top_k = rows_of(tmp_path / "table.csv")
+    assert (dense["seeds"], dense["loss_mean"], top_k["loss_mean"]) == ("2", "-2.0", "")
+    assert float(top_k["accuracy_std"]) == pytest.approx(np.std([0.7, 0.5], ddof=1))
+    assert "| dense | 2 | 0.8500 ± 0.0707 | -2.0000 ± 1.4142 |" in (tmp_path / "table.md").read_text()
+    latex = (tmp_path / "table.tex").read_text()
+    assert r"dense & 2 & 0.8500 $\pm$ 0.0707 & -2.0000 $\pm$ 1.4142 &" in latex
+    assert "sample standard deviation over the seeds" in latex
+
+
+@pytest.mark.usefixtures("sweep")
+def test_the_curves_have_each_round_of_each_run(tmp_path):
+    compare(tmp_path, curves="curves.csv")
+    rows = rows_of(tmp_path / "curves.csv")
+    keys = "exchange.codec", "seed", "round", "training_bytes", "accuracy"
+    assert len(rows) == 8
+    assert [rows[-1][key] for key in keys] == ["topk", "1", "2", "400", "0.5"]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [(["--summary=a.docx"], ".md or .tex"), (["--summary=a.csv", "--curves=a.csv"], "its own file")],
+)
+def test_a_file_of_no_known_format_or_for_two_tables_is_refused(sweep, monkeypatch, options, text):
+    monkeypatch.chdir(sweep)
+    done = CliRunner().invoke(app, ["compare", ".", *options])
+    assert text in done.output + str(done.exception)
+    assert not list(sweep.glob("a.*"))
+
+
+def test_a_users_text_stays_text_in_every_file(tmp_path):
+    targets = "=SUM(A1)", "_paid_$_over_$100", r"[a|b] & 5% *#1* \x{y}"
+    for number, target in enumerate(targets):
+        data = {"name": "files", "train": "t.csv", "target": target}
+        add_to_records(leave_run(tmp_path / "sweep" / str(number), [0.5], data=data), metrics={"a|b": -1.0})
+    compare(tmp_path, summary="s.csv s.md s.tex", csv="runs.csv", curves="curves.csv", output="plot.svg")
+
+    for name in ("s.csv", "runs.csv", "curves.csv"):
+        rows = rows_of(tmp_path / name)
+        assert [row["data.target"] for row in rows] == ["'=SUM(A1)", *targets[1:]]
+        assert "-1.0" in rows[0].values()
+    page = MarkdownIt().enable("table").render((tmp_path / "s.md").read_text())
+    assert all(f"<td>{escape(target)}</td>" in page for target in targets)
+    assert ">metrics/a|b</th>" in page
+    latex = (tmp_path / "s.tex").read_text()
+    assert r"\_paid\_\$\_over\_\$100 &" in latex
+    assert r"{[}a\textbar{}b] \& 5\% {*}\#1{*} \textbackslash{}x\{y\} &" in latex
+    assert all(f"{escape(target)}</text>" in (tmp_path / "plot.svg").read_text() for target in targets)
+
+
+def test_a_sampled_score_is_marked_wherever_it_appears(sweep, tmp_path):
+    spread = {"min": 0.25, "mean": 0.25, "max": 0.25, "std": 0.0}
+    for run in ("identity-0", "identity-1", "topk-0", "topk-1"):
+        add_to_records(sweep / run, loss=1.0, model_accuracy=spread)
+    add_to_records(sweep / "topk-1", sampled=["model_accuracy"])
+    output = compare(tmp_path, summary="s.csv s.md", csv="runs.csv", curves="curves.csv")
+    for text in (output, (tmp_path / "s.md").read_text()):
+        assert (text.count("0.2500"), text.count("~0.2500")) == (2, 1)
+        assert "from a sample" in text
+    for name, exact, sampled in (("s.csv", 1, 1), ("runs.csv", 3, 1), ("curves.csv", 6, 2)):
+        marks = [row["sampled"] for row in rows_of(tmp_path / name)]
+        assert marks == [""] * exact + ["model_accuracy"] * sampled
+    page = write_report(sweep / "topk-1").read_text()
+    assert "~0.2500" in page
+    assert "own models, sampled" in page
+
+
+def test_the_table_shows_the_gossip_method_that_auto_chose_with_its_momentum(tmp_path):
+    rest = {"rounds": 1, "model": "logistic", "training": {"executor": "loop"}}
+    for codec in ("identity", "topk"):
+        train(
+            config(exchange={"codec": codec, "topology": "ring"}, **rest), run_dir=tmp_path / "sweep" / codec
+        )
+    compare(tmp_path, summary="s.csv")
+    dense, top_k = (row["auto:exchange.gossip.method"] for row in rows_of(tmp_path / "s.csv"))
+    assert dense == "dense"
+    assert re.fullmatch(r"lookahead\w*, momentum 0\.9", top_k)
+    assert read_groups([tmp_path / "sweep" / "topk"])[0].resolved == {}
+
+
+def test_the_runs_that_have_warned_are_named(sweep, tmp_path):
+    (sweep / "topk-1" / "events.jsonl").write_text('{"event": "Notice", "text": "warning: too sparse"}\n')
+    output = compare(tmp_path, csv="runs.csv")
+    assert f"warning: too sparse\n  in {sweep / 'topk-1'}\n" in output
+    assert "1 of 2" in output
+    assert [row["warnings"] for row in rows_of(tmp_path / "runs.csv")] == ["0", "0", "0", "1"]
+
+
+def test_legends_are_short_and_a_line_has_one_marker(tmp_path, figures):
+    for topology, codec in product((None, "ring"), ("identity", "fourbit")):
+        rate = {"optimizer": {"lr": 0.5 if topology else 0.1}}
+        exchange = {"topology": topology, "codec": codec}
+        leave_run(tmp_path / f"{topology}-{codec}", [0.5] * 9, exchange=exchange, training=rate)
+    draw(read_groups([tmp_path]), tmp_path / "plot.png")
+    labels = {text.get_text() for text in figures[0].legends[0].get_texts()}
+    assert {"ring, fourbit, lr=0.5", "allreduce, dense, lr=0.1"} < labels
+    assert all(line.get_markevery() == [-1] for line in figures[0].axes[0].lines)
