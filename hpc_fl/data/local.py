@@ -236,6 +236,7 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
         provenance=made.provenance,
         loading=made.loading,
         group_names=tuple(made.parties),
+        groups_are_sites=True,
     )
 
 

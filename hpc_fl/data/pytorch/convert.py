@@ -105,7 +105,6 @@ class Conversion:
             provenance=provenance,
             loading=self.loading,
             group_names=names,
-            groups_name_parties=bool(names),
         )
 
     def _groups(self, train: Any, test: Any) -> tuple[tuple[str, ...], Sequence[Int64Array | None]]:

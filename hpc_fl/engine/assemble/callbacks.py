@@ -86,7 +86,12 @@ def make_loop_callbacks(
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     dataset = parties.dataset
     yield PartyNames(
-        list(parties.store.names), dataset.classes, parties.sizes, may_join, dataset.groups_name_parties
+        list(parties.store.names),
+        dataset.classes,
+        parties.sizes,
+        may_join,
+        dataset.groups_name_parties,
+        dataset.groups_are_sites,
     )
     stopping = EarlyStopping(
         config.stop or Stop(), has_accuracy, monitor, own_models=own_models, default=default_score

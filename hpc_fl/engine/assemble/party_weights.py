@@ -48,7 +48,8 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
     by_name = {str(key): weight for key, weight in weights.items()}
     ids = tuple(map(str, range(count)))
     is_by_id = by_name.keys() == set(ids)
-    if not names or (is_by_id and context.parties.dataset.groups_name_parties):
+    is_by_site = context.parties.dataset.groups_are_sites and by_name.keys() == set(names)
+    if not names or (is_by_id and context.parties.dataset.groups_name_parties and not is_by_site):
         names = ids
     # Under data.local a site may be absent, so an unknown name is no error.
     unknown = [] if context.config.data.local else sorted(by_name.keys() - set(names))

@@ -24,6 +24,7 @@ class PartyNames(Callback):
         may_join: Whether further parties may follow those of the checkpoint.
         are_groups: Whether the parties are the groups of one data set. Earlier releases stored no names for
             those, and the data's fingerprint shows whether the groups have changed.
+        are_sites: Whether the user has named those groups, so that a number means a name before an id.
     """
 
     names: Sequence[str]
@@ -31,12 +32,13 @@ class PartyNames(Callback):
     sizes: NDArray[np.int64]
     may_join: bool
     are_groups: bool = False
+    are_sites: bool = False
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
         if not self.names:
             return {}
         meta = {"names": list(self.names), "classes": self.classes, "samples": self.sizes.tolist()}
-        if self.are_groups:
+        if self.are_groups and not self.are_sites:
             return {**meta, "names_are_groups": True}
         return meta
 

@@ -21,7 +21,7 @@ from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.data import counts_parties, unset_division
+from hpc_fl.config.data import Files, TextData, counts_parties, unset_division
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.core.rng import key
@@ -218,7 +218,7 @@ def _load_parties(
         opened, recipe = data_hooks().preprocess_tables(
             config, opened, transport, before, own_model=own_model
         )
-    dataset = data.as_dataset(opened)
+    dataset = _with_named_groups(config, data.as_dataset(opened), before)
     stores.require_usable("training", [dataset.train])  # A partition would only miss the labels.
     facts = fingerprint(dataset)
     _check_same(dataset.name, facts, transport)
@@ -270,6 +270,14 @@ def _load_parties(
         ),
     )
     return with_all_of_partition(config, parties, partition, stores)
+
+
+def _with_named_groups(config: Config, dataset: data.Dataset, before: ResumeInfo) -> data.Dataset:
+    """Let the sites or groups in data from the user's own code name the parties that they become."""
+    if not dataset.group_names or isinstance(config.data, Files | TextData) or counts_parties(config):
+        return dataset
+    are_sites = dataset.groups_are_sites and not before.unnamed_sites
+    return replace(dataset, groups_name_parties=True, groups_are_sites=are_sites)
 
 
 def _people_by_party(

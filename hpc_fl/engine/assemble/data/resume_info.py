@@ -62,6 +62,8 @@ class ResumeInfo:
     """
     drops_non_finite_parties: Annotated[bool, _BeforeFormat(15)] = False
     """Those releases continued without such a party. Unlike ``accepted``, this is equal on all ranks."""
+    unnamed_sites: Annotated[bool, _BeforeFormat(15)] = False
+    """Those releases dropped the names of a function's sites, so a number in the weights was an id."""
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()
