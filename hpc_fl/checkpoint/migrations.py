@@ -337,6 +337,7 @@ class From14(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree, accept=[])
+        _add_missing(tree, pythonpath=None)
         tree.update(with_current_names(tree))
         _cap_integers(tree)
         if isinstance(data := tree.get("data"), dict) and data.get("name") in ("files", "text"):

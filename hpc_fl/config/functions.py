@@ -20,6 +20,16 @@ def search_working_directory() -> None:
         sys.path.insert(0, str(Path.cwd()))
 
 
+def search_first(folder: Path | None) -> None:
+    """Put the folder ``pythonpath``, if there is one, before all others on Python's search path."""
+    if folder is None:
+        return
+    search_working_directory()  # Otherwise the first import would put that directory in front.
+    if str(folder) in sys.path:
+        sys.path.remove(str(folder))
+    sys.path.insert(0, str(folder))
+
+
 def import_function(name: str, key_path: str) -> Callable[..., Any]:
     """Import a user's function by its name, ``package.module:function``, also from the working directory.
 

@@ -12,6 +12,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 
 from hpc_fl.config.data import DIVISION, Files, Npz, unset_division, with_private_partition
+from hpc_fl.config.functions import search_first
 from hpc_fl.config.hints import key_hint, value_hint
 from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
@@ -37,7 +38,8 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
     """Load a run's configuration from a YAML file and command-line style overrides.
 
     Keys that are not set have the defaults of :class:`Config`. If neither ``data`` nor ``model`` is set, they
-    have the values of the digits example.
+    have the values of the digits example. The folder ``pythonpath`` is put first on ``sys.path``. In a file,
+    it is relative to that file.
 
     Args:
         path: The YAML file, or None to start from the defaults.
@@ -55,15 +57,21 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
         config = load_config(overrides=["strategy=fedadam", "training.optimizer.lr=0.05"])
         ```
     """
-    file = None if path is None else Path(path)
-    tree = {} if file is None else upgrade_config(read_yaml(file), file)
+    if path is None:
+        return apply_overrides({}, overrides)
+    file = Path(path)
+    tree = upgrade_config(read_yaml(file), file)
+    if isinstance(tree.get("pythonpath"), str):
+        tree["pythonpath"] = str((file.resolve().parent / tree["pythonpath"]).resolve())
     return apply_overrides(tree, overrides)
 
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
     """Validate a copy of ``tree`` with ``key.sub=value`` overrides, as :func:`load_config` does."""
     tree, origin = overridden(tree, [parse_override(override) for override in overrides], _on_digits)
-    return _on_digits(tree).with_origin(origin)
+    config = _on_digits(tree).with_origin(origin)
+    search_first(config.pythonpath)
+    return config
 
 
 def _on_digits(tree: dict[str, Any]) -> Config:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from hpc_fl.config.accept import Entries
 from hpc_fl.config.cohort import All, Cohort
@@ -241,6 +241,7 @@ class RunSchema(Section):
     Attributes:
         parties: The number of parties (clients).
         accept: The cases in which the run continues, although it would refuse them by default.
+        pythonpath: The folder in which the user's modules are looked up first.
     """
 
     name: Annotated[Text, Field(pattern=r"^[\w.+-]+$", description="letters, digits and _.+-")] = "digits"
@@ -271,6 +272,7 @@ class RunSchema(Section):
     deterministic: bool = True
     trace: bool = False
     runs: Path = Path("runs")
+    pythonpath: Annotated[Path, AfterValidator(Path.absolute)] | None = None
 
     @field_validator("exchange")
     @classmethod

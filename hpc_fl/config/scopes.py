@@ -90,7 +90,7 @@ _LOCAL: Final = (
     | keys("data.augment", "size flip crop noise mix")
 )
 _OWN: Final = (
-    frozenset({"runs"})
+    frozenset({"runs", "pythonpath"})
     | keys("data", "train site encoding")
     | keys("comm", "key interface")
     | keys("telemetry", "audit tensorboard mlflow wandb")

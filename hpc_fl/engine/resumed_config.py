@@ -8,11 +8,12 @@ from pydantic import BaseModel
 
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CustomCodec
-from hpc_fl.config.data import counts_parties, unset_division
+from hpc_fl.config.data import DataSection, counts_parties, unset_division
 from hpc_fl.config.load import dump_settings
 from hpc_fl.config.schema import Parallel
 from hpc_fl.config.scopes import leaves
-from hpc_fl.config.section import Named
+from hpc_fl.config.section import Custom, Named
+from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
 from hpc_fl.errors import ConfigError, few
@@ -21,10 +22,10 @@ logger = logging.getLogger(__name__)
 
 _CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
-    "runs", "name", "parallel", "elastic", "deterministic", "accept", "data.encoding",
+    "runs", "name", "parallel", "elastic", "deterministic", "accept", "data.encoding", "pythonpath",
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
-_OF_THIS_START: Final = ("comm", "device", "elastic", "parallel", "runs")
+_OF_THIS_START: Final = ("comm", "device", "elastic", "parallel", "runs", "pythonpath")
 """Keys that describe where and how the ranks run. Those of an earlier start may not suit this one."""
 
 
@@ -44,16 +45,20 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     """
     if not folder.holds_run():
         return config
-    if (stored_given := tuple(folder.facts()[GIVEN])) != tuple(given):
+    kept = folder.kept_config()
+    stored_given = tuple(folder.facts()[GIVEN])
+    now_named = [key for key in stored_given if key not in given and _names_function_now(key, config, kept)]
+    if tuple(key for key in stored_given if key not in now_named) != tuple(given):
         raise ConfigError(
             f"--resume: the run in {folder.path} was given {_describe_given(stored_given)} from Python, "
             f"now {_describe_given(given)}; "
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
 
-    kept = folder.kept_config()
     stored = kept.model_dump(mode="json")
     requested = _with_stored_values(config, kept)
+    if now_named:
+        _adopt_functions(stored, requested, now_named)
     unchanged = _kept_choices(config, requested)
 
     # Settings that the request leaves open keep the values that the run has chosen.
@@ -93,6 +98,24 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     if feedback_warning:
         logger.warning(recorded(f"exchange.error_feedback: the run in {folder.path} {feedback_warning}"))
     return resumed
+
+
+def _names_function_now(key: str, config: Config, kept: Config) -> bool:
+    """Return whether the section ``key`` names a user's function in ``config``, and did not in ``kept``."""
+    return isinstance(getattr(config, key), Custom) and not isinstance(getattr(kept, key), Custom)
+
+
+def _adopt_functions(stored: dict[str, Any], requested: dict[str, Any], sections: Sequence[str]) -> None:
+    """Put the functions that ``requested`` names into ``stored``, in place of what came from Python.
+
+    The run checks their model and data against its checkpoint, as it checks objects from Python.
+    """
+    for section in sections:
+        common = {key: stored[section][key] for key in DataSection.model_fields if key in stored[section]}
+        stored[section] = common | {key: requested[section][key] for key in Custom.model_fields}
+    for section, key in (("training", "local"), ("evaluate", "function")):
+        if stored[section][key] == FROM_PYTHON and requested[section][key] is not None:
+            stored[section][key] = requested[section][key]
 
 
 def settings_for_job(folder: RunDir, config: Config) -> str:

@@ -243,7 +243,7 @@ class RunDir:
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first, facts[DATA])
-            metadata = first | {"resumed": [*first.get("resumed", []), metadata]}
+            metadata = first | {GIVEN: facts[GIVEN], "resumed": [*first.get("resumed", []), metadata]}
             for start in (metadata, *metadata["resumed"]):  # Format 14 and earlier have a script's arguments.
                 if isinstance(start, dict) and isinstance(start.get("command"), list):
                     start["command"] = public_command(start["command"])

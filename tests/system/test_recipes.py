@@ -13,6 +13,7 @@ from support.real_libraries import IMPORT_TORCHVISION
 from support.silence import only_expected_warnings
 
 from hpc_fl import make_config
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi")]
 
@@ -43,6 +44,22 @@ CALLS = {
     "sft": f"chat.py samples/chats --model=llama {FAST} training.epochs=4",
     "dpo": f"chat.py samples/preferences --dpo --model=llama {FAST} training.epochs=1",
 }
+SHORT = "rounds=2 telemetry.report=false"
+YAML_CALLS = {
+    "images": "images.yaml model.args.pretrained=local-dir:resnet",
+    "text_classes": "text_classes.yaml model.args.pretrained=bert",
+    "token_classes": "token_classes.yaml model.args.pretrained=bert",
+    "generation": "generation.yaml model.args.pretrained=t5",
+    "sft": "chat.yaml model.args.pretrained=llama",
+    "dpo": "chat.yaml model.args.pretrained=llama data.args.path=samples/preferences data.args.dpo=true",
+}
+COMMAND_LINE = """
+import runpy
+try:
+    runpy.run_module("hpc_fl", run_name="__main__")
+except SystemExit as end:
+    assert not end.code
+"""
 
 
 @pytest.fixture(scope="module")
@@ -65,13 +82,18 @@ def runs(folder, real_libraries):
     assert code == 0, output
 
     calls = [f"{recipes.RECIPES}/{call.replace(' ', ',')},--run-dir={name}" for name, call in CALLS.items()]
+    (folder / "command.py").write_text(COMMAND_LINE)
+    for name, call in CALLS.items():
+        script = f"{recipes.RECIPES}/{call.partition(' --set')[0]} --set {SHORT} --run-dir=script-{name}"
+        command = f"command.py train {recipes.RECIPES}/{YAML_CALLS[name]} {SHORT} --run-dir=yaml-{name}"
+        calls += [script.replace(" ", ","), command.replace(" ", ",")]
     runner = jobs.ROOT / "tests" / "released" / "run_examples.py"
     with only_expected_warnings(folder):
         program = recipes.python_arguments(IMPORT_TORCHVISION, runner, *calls)
         code, output = jobs.mpirun(2, *program, folder=folder, seconds=600, **variables)
         assert code == 0, output
 
-    losses = re.findall(r"test loss ([0-9.]+) -> ([0-9.]+)", output)
+    losses = re.findall(r"test loss ([0-9.]+) -> ([0-9.]+)", output)[: len(CALLS)]
     loaded = recipes.read_results(folder, CALLS, IMPORT_TORCHVISION, variables)
     runs = {}
     for name, (before, after) in zip(CALLS, losses, strict=True):
@@ -87,6 +109,24 @@ def test_every_recipe_lowers_its_test_loss_with_four_bits(runs, folder):
         assert run.loss < 0.8 * run.loss_before, name
         codec = yaml.safe_load((folder / name / "config.yaml").read_text())["exchange"]["codec"]
         assert make_config({"exchange": {"codec": codec}}) == make_config({"exchange": {"codec": "fourbit"}})
+
+
+@pytest.mark.usefixtures("runs")
+def test_every_yaml_file_trains_and_scores_the_model_of_its_script(folder):
+    for name in CALLS:
+        of_script = folder / f"script-{name}"
+        of_yaml = folder / f"yaml-{name}"
+        torch.testing.assert_close(read_weights(of_yaml), read_weights(of_script), rtol=0, atol=0)
+        assert read_scores(of_yaml) == read_scores(of_script), name
+
+
+def read_weights(run):
+    return read_model(find_checkpoint(run))
+
+
+def read_scores(run):
+    records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [(record["loss"], record.get("metrics"), record.get("by_party")) for record in records]
 
 
 def test_timm_loads_a_model_with_the_reported_loss(runs):

@@ -1,6 +1,7 @@
 """Fine-tune a chat model with QLoRA and TRL on DATA/SITE.jsonl, and score it on DATA/test.jsonl.
 
     pip install transformers peft trl bitsandbytes
+    hpc-fl train docs/examples/recipes/chat.yaml -n 2 data.args.path=samples/chats
     mpirun -n 2 python docs/examples/recipes/chat.py samples/chats
     mpirun -n 2 python docs/examples/recipes/chat.py samples/preferences --dpo
 
@@ -8,8 +9,11 @@ The rows have any form that the trainer takes, such as prompt and completion, or
 """
 
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import common
@@ -23,74 +27,76 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 import hpc_fl
 
-SETTINGS = {
-    "name": "chat",
-    "rounds": 5,
-    "exchange": {"codec": "fourbit"},
-    "training": {
-        "epochs": 1,
-        "batch_size": 8,
-        "batches": "loader",
-        "optimizer": {"name": "AdamW", "lr": 1e-3},
-    },
-    "checkpoint": {"every": 1},
-}
-
-parser = common.make_parser(__doc__, "HuggingFaceTB/SmolLM2-135M-Instruct")
-parser.add_argument("--dpo", action="store_true", help="train with DPOTrainer instead of SFTTrainer")
-arguments = parser.parse_args()
-tokenizer = AutoTokenizer.from_pretrained(arguments.model)
 datasets.disable_progress_bars()
 disable_progress_bar()
+load_tokenizer = cache(AutoTokenizer.from_pretrained)
 
 
-def load_base() -> Module:
+def make_data(path: str, dpo: bool) -> hpc_fl.LocalData:
+    sites, test = common.read_sites(path)
+    if dpo and not all("chosen" in row and "rejected" in row for row in chain(test, *sites.values())):
+        raise hpc_fl.HpcFlError(f"{path}: DPO needs chosen and rejected in every row")
+    return hpc_fl.from_torch(sites, test, collate_fn=list)  # The trainer tokenises and pads the rows.
+
+
+def load_base(pretrained: str) -> Module:
     four_bits = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
-    return AutoModelForCausalLM.from_pretrained(arguments.model, quantization_config=four_bits)
+    return AutoModelForCausalLM.from_pretrained(pretrained, quantization_config=four_bits)
 
 
-def make_model() -> Module:
+def make_model(pretrained: str) -> Module:
     """Load the frozen base, and add the adapter. Only the adapter is trained and sent."""
     adapter = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
-    return get_peft_model(load_base(), adapter)
+    return get_peft_model(load_base(pretrained), adapter)
 
 
-def make_trainer(model: Module, batches: list[list[dict]], device: torch.device, **options: Any) -> Trainer:
-    """Return a trainer of the rows in `batches`. `options` are added to its configuration."""
+@contextmanager
+def open_trainer(
+    model: Module, batches: list[list[dict]], device: torch.device, run_config: hpc_fl.Config, **options: Any
+) -> Iterator[Trainer]:
+    """Yield a trainer of the rows in `batches`. `options` are added to its configuration."""
+    pretrained = run_config.model.args["pretrained"]
     rows = datasets.Dataset.from_list(list(chain.from_iterable(batches)))
-    inputs = {"train_dataset": rows, "eval_dataset": rows, "processing_class": tokenizer}
-    options |= {
-        "per_device_train_batch_size": len(batches[0]),
-        "per_device_eval_batch_size": len(batches[0]),
-        "use_cpu": device.type == "cpu",
-        # The run writes the checkpoints and reports the progress.
-        "output_dir": scratch,
-        "save_strategy": "no",
-        "report_to": [],
-        "disable_tqdm": True,
-    }
-    if arguments.dpo:
-        # Without ref_model, the reference would be each round's own starting point.
-        trainer = DPOTrainer(model, ref_model=load_base(), args=DPOConfig(**options), **inputs)
-    else:
-        trainer = SFTTrainer(model, args=SFTConfig(**options), **inputs)
-    trainer.remove_callback(PrinterCallback)
-    return trainer
+    inputs = {"train_dataset": rows, "eval_dataset": rows, "processing_class": load_tokenizer(pretrained)}
+    with tempfile.TemporaryDirectory() as scratch:
+        options |= {
+            "per_device_train_batch_size": len(batches[0]),
+            "per_device_eval_batch_size": len(batches[0]),
+            "use_cpu": device.type == "cpu",
+            # The run writes the checkpoints and reports the progress.
+            "output_dir": scratch,
+            "save_strategy": "no",
+            "report_to": [],
+            "disable_tqdm": True,
+        }
+        if run_config.data.args["dpo"]:
+            # Without ref_model, the reference would be each round's own starting point.
+            trainer = DPOTrainer(model, ref_model=load_base(pretrained), args=DPOConfig(**options), **inputs)
+        else:
+            trainer = SFTTrainer(model, args=SFTConfig(**options), **inputs)
+        trainer.remove_callback(PrinterCallback)
+        yield trainer
 
 
-def local(model: Module, batches: Iterable, context: hpc_fl.LocalContext) -> float:
+def local(model: Module, batches: Iterable, context: hpc_fl.LocalContext, run_config: hpc_fl.Config) -> float:
     """Train one site for one round. `batches` already covers `training.epochs` or `training.steps`."""
-    seed = context.round * len(sites) + context.party  # Dropout would otherwise repeat in each round.
+    site_count = len(list(Path(run_config.data.args["path"]).glob("*.jsonl"))) - 1  # One file is test.jsonl.
+    seed = context.round * site_count + context.party  # Dropout would otherwise repeat in each round.
     options = {"num_train_epochs": 1, "learning_rate": context.learning_rate, "seed": seed}
-    return make_trainer(model, list(batches), context.device, **options).train().training_loss
+    with open_trainer(model, list(batches), context.device, run_config, **options) as trainer:
+        return trainer.train().training_loss
 
 
-def evaluate(model: Module, batches: Iterable, context: hpc_fl.EvaluationContext) -> dict[str, float]:
+def evaluate(
+    model: Module, batches: Iterable, context: hpc_fl.EvaluationContext, run_config: hpc_fl.Config
+) -> dict[str, float]:
     """Return the trainer's own loss on the test rows."""
-    return {"loss": make_trainer(model, list(batches), context.device).evaluate()["eval_loss"]}
+    with open_trainer(model, list(batches), context.device, run_config) as trainer:
+        return {"loss": trainer.evaluate()["eval_loss"]}
 
 
-sites, test = common.read_sites(arguments.data)
-data = hpc_fl.from_torch(sites, test, collate_fn=list)  # The trainer tokenises and pads the rows.
-with tempfile.TemporaryDirectory() as scratch:
-    common.train(arguments, SETTINGS, model=make_model, dataset=data, local=local, evaluate=evaluate)
+if __name__ == "__main__":
+    parser = common.make_parser(__doc__)
+    parser.add_argument("--dpo", action="store_true", help="train with DPOTrainer instead of SFTTrainer")
+    arguments = parser.parse_args()
+    common.train(__file__, arguments, ["data.args.dpo=true"] if arguments.dpo else [])

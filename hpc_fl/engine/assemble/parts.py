@@ -55,8 +55,8 @@ _PERIODIC: Final[dict[str, Callable[..., list[Int64Array]]]] = {
     "one_peer_hypercube": one_peer_hypercube_edges,
 }
 """The functions that return the edges of each round of a periodic topology."""
-_RUN_ARGUMENTS: Final = ("round_", "columns")
-"""The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
+_RUN_ARGUMENTS: Final = ("round_", "columns", "run_config")
+"""What a user's function may ask for: the finished rounds, each party's columns, and the configuration."""
 
 
 def has_parameter(function: Callable[..., Any], name: str) -> bool:
@@ -75,7 +75,7 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
         key_path: The section's configuration key, for error messages.
         home: The module of the built-in functions, if the section names no class.
         **run: Values of the run, each passed only to a factory that has a parameter of that name. A user's
-            function can get only ``round_`` and ``columns``.
+            function can get only ``round_``, ``columns`` and ``run_config``.
     """
     if isinstance(section, Custom):
         function = import_function(section.name, f"{key_path}.name")
@@ -108,6 +108,7 @@ def read_data(
         data,
         seed=config.seed,
         round_=round_,
+        run_config=config,
         grows=bool(config.data.online),
         split=split_rule(config, legacy=before.legacy_split),
         numeric_answers=not before.drops_numeric_answers,

@@ -15,6 +15,7 @@ from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
+from hpc_fl.config.functions import search_first
 from hpc_fl.data import DataLike
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.training.function import with_functions_from_python
@@ -110,6 +111,7 @@ def train(
     """
     ticket = _ticket(join, spare=spare)
     config = _complete_config(config, ticket, local, evaluate, elastic=elastic or join is not None)
+    search_first(config.pythonpath)
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)

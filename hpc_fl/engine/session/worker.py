@@ -25,7 +25,7 @@ from hpc_fl.errors import ConfigError
 
 _OF_THE_HOST: Final = frozenset(
     {"device", "deterministic", "runs", "telemetry", "elastic", "parallel.devices", "training.executor"}
-    | {"comm.transport", "comm.threads", "comm.interface", "comm.key"}
+    | {"comm.transport", "comm.threads", "comm.interface", "comm.key", "pythonpath"}
 )
 """The keys in which workers may differ. Rank 0 decides those that must be equal."""
 

@@ -608,7 +608,7 @@ def _call_factory(
     if user is not None:
         module = user()
     elif isinstance(config.model, Custom):
-        make = component(config.model, "model", columns=dataset.columns)
+        make = component(config.model, "model", columns=dataset.columns, run_config=config)
         try:
             signature(make).bind()
         except TypeError as error:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from inspect import signature
 from typing import Any
 
@@ -15,7 +16,7 @@ from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.flat import personal_names
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.engine.assemble.parts import personal_patterns
+from hpc_fl.engine.assemble.parts import has_parameter, personal_patterns
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction
@@ -40,20 +41,21 @@ def with_functions_from_python(
 
 def local_function(config: Config, given: LocalFunction | None) -> LocalFunction | None:
     """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
-    return _function("training.local", config.training.local, "local", given)
+    return _function(config, "training.local", config.training.local, "local", given)
 
 
 def evaluation_function(config: Config, given: EvaluationFunction | None) -> EvaluationFunction | None:
     """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
-    return _function("evaluate.function", config.evaluate.function, "evaluate", given)
+    return _function(config, "evaluate.function", config.evaluate.function, "evaluate", given)
 
 
 def _function(
-    key: str, name: str | None, argument: str, given: Callable[..., Any] | None
+    config: Config, key: str, name: str | None, argument: str, given: Callable[..., Any] | None
 ) -> Callable[..., Any] | None:
     """Return the ``given`` function or import the configured one, and check its signature.
 
     Args:
+        config: The run's configuration, which a configured function gets if it asks for ``run_config``.
         key: The configuration key, for error messages.
         name: The value of that key.
         argument: The argument of ``train`` that takes the function, for error messages.
@@ -67,6 +69,8 @@ def _function(
     if name is None:
         return None
     function = import_function(name, key) if given is None else given
+    if given is None and has_parameter(function, "run_config"):
+        function = partial(function, run_config=config)
     try:
         signature(function).bind(None, None, None)
     except (TypeError, ValueError):
