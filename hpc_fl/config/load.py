@@ -57,13 +57,16 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
         config = load_config(overrides=["strategy=fedadam", "training.optimizer.lr=0.05"])
         ```
     """
-    if path is None:
-        return apply_overrides({}, overrides)
-    file = Path(path)
+    tree = {} if path is None else read_config_file(Path(path))
+    return apply_overrides(tree, overrides)
+
+
+def read_config_file(file: Path) -> dict[str, Any]:
+    """Return the keys of a run's YAML file in today's format, with ``pythonpath`` as an absolute path."""
     tree = upgrade_config(read_yaml(file), file)
     if isinstance(tree.get("pythonpath"), str):
         tree["pythonpath"] = str((file.resolve().parent / tree["pythonpath"]).resolve())
-    return apply_overrides(tree, overrides)
+    return tree
 
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:

@@ -366,9 +366,9 @@ class Dataset:
         group_names: The name of each group by its number, such as a site's, if the groups have names.
         as_in_format_8: Reads the data as runs of format 8 did, if those had other samples.
         groups_name_parties: Whether a party that is one whole group takes that group's name.
-        groups_are_sites: Whether the user has named each group, so that a number means a name before an id.
         held_out_files: The files that were given for training, and that are held out whole for testing.
         test_overlap: Says how the held-out samples overlap the training samples, and what to do, if they do.
+        groups_are_sites: Whether the user has named each group, so that a number means a name before an id.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -387,9 +387,9 @@ class Dataset:
     group_names: tuple[str, ...] = field(default=(), compare=False, repr=False)
     as_in_format_8: "Callable[[], Dataset] | None" = field(default=None, compare=False, repr=False)
     groups_name_parties: bool = field(default=False, compare=False, repr=False)
-    groups_are_sites: bool = field(default=False, compare=False, repr=False)
     held_out_files: tuple[str, ...] = field(default=(), compare=False, repr=False)
     test_overlap: str = field(default="", compare=False, repr=False)
+    groups_are_sites: bool = field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)

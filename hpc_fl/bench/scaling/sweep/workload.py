@@ -11,11 +11,10 @@ from typing import Any, Final, Self
 
 from hpc_fl.bench.processes import synthetic_run
 from hpc_fl.config import Config
-from hpc_fl.config.load import apply_overrides, parse_override, read_yaml
+from hpc_fl.config.load import apply_overrides, parse_override, read_config_file
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.overrides import overridden, set_key
 from hpc_fl.config.section import expand
-from hpc_fl.config.stored import upgrade_config
 from hpc_fl.engine.assemble import make_dataset
 from hpc_fl.errors import ConfigError
 
@@ -95,7 +94,7 @@ class SweepWorkload:
         is_built_in = not file and not settings.keys() & {"model", "model.name", "data", "data.name"}
         tree = _built_in_run() if is_built_in else {}
         if file:
-            tree = upgrade_config(read_yaml(Path(file)), Path(file))
+            tree = read_config_file(Path(file))
         for key in settings:
             # With the final dots, a key matches if it is such a section or lies inside one.
             if any(f"{key}.".startswith(f"{unmeasured}.") for unmeasured in _UNMEASURED):
