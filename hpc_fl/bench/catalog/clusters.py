@@ -57,7 +57,7 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "scaling": ("strong,weak", "strong keeps the total of parties; weak keeps the parties per rank."),
         "ranks": ("", "Numbers of ranks (default: doubling up to the Slurm job's tasks, or the cores)."),
         "parties": ("2", "Parties per rank in weak scaling. If given, also the default of total."),
-        "total": ("", "Parties in strong scaling (default: as configured; for the MLP, 4 per rank or 16)."),
+        "total": ("", "Parties in strong scaling (default: as in train; for the MLP, 4 per rank or 16)."),
         "params": ("1e6", "Approximate parameter counts of the MLP."),
         "codec": ("", "Values of exchange.codec (default: identity, fourbit, topk, onebit and your own)."),
         "collective": ("auto", "Values of exchange.collective."),

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Self
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import get_worker_info
+from torch.utils.data import ConcatDataset, get_worker_info
 
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.loading.forking import in_fork, open_files
@@ -24,7 +24,7 @@ from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_target
 from hpc_fl.data.pytorch.generators import OwnGenerators
 from hpc_fl.data.pytorch.nesting import attributes, cached_items, held_objects
 from hpc_fl.data.pytorch.soft_labels import are_soft_labels, bring_probabilities, have_class_labels
-from hpc_fl.data.source import Array, BatchSource, GivenPair, Int64Array, check_indices
+from hpc_fl.data.source import Array, BatchSource, ConcatSource, GivenPair, Int64Array, Source, check_indices
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
 
@@ -323,6 +323,26 @@ class MapSource(_Probed):
                 if examined.refusal is None:
                     return readable, examined
         return examine([0] * _PROBED)
+
+
+def collated_together(source: Source) -> Source:
+    """Make pooled parties of one ``from_torch`` a single source, whose batches may mix their samples.
+
+    Any other source is returned as it is.
+    """
+    if not isinstance(source, ConcatSource):
+        return source
+    parts = [part for part in source.parts if isinstance(part, MapSource)]
+    if len(parts) < len(source.parts):
+        return source
+    # The parties share a collator, so what the first has learned about its batches holds for all.
+    joined = copy(parts[0])
+    joined._dataset = ConcatDataset([part._dataset for part in parts])
+    joined._length = len(source)
+    joined._generators = OwnGenerators(joined._dataset, joined._collate.collate_fn)
+    joined.labels = source.labels
+    joined.groups = source.groups
+    return joined
 
 
 class IterableSource(_Probed, StreamSource):

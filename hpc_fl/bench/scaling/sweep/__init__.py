@@ -2,6 +2,7 @@
 
 ======================  ================================================================================
 :mod:`.workload`        the user's configuration or the built-in one, and its variant for each point
+:mod:`.parties`         the parties that ``train`` would give it, and the other parties of a point
 :mod:`.points`          the points that the options ask for
 :mod:`.measurement`     one point's job, which divides a round's time into four parts
 :mod:`.results`         the CSV file, from which an interrupted sweep resumes
@@ -95,6 +96,7 @@ def _measure(
         if turn == turns:
             time = curve.add(point, row)
             about = {"label": curve.label, "name": config.name, "party_ranks": config.parallel.party_ranks}
+            about["about_parties"] = workload.describe_parties(point)
             row |= {name: str(value) for name, value in about.items()}
             scores = {"speed_up": curve.speed_up(time), "efficiency": curve.efficiency(time)}
             results.add(key, scores | about | {SHOWN: began})

@@ -59,7 +59,7 @@ def table_of(curves: Sequence[Curve], *, with_accuracy: bool) -> Table:
 
 
 def facts(curves: Sequence[Curve]) -> list[str]:
-    """Return sentences on where the points were measured, and on what the predictions assume."""
+    """Return sentences on where and with which parties the points were measured, and on the predictions."""
     times = [time for curve in curves for time in curve.measured]
     largest = max(times, key=lambda time: time.point.ranks)
     hosts = int(largest.row["hosts"])
@@ -72,6 +72,7 @@ def facts(curves: Sequence[Curve]) -> list[str]:
         place += f" ({hardware})"
 
     sentences = [f"Measured on the {devices} of {place}."]
+    sentences += dict.fromkeys(filter(None, (time.row.get("about_parties") for time in times)))
     rounds = int(largest.row["rounds"]) - 1
     sentences.append(f"A measurement is the median of {rounds} rounds, and its thin line their range.")
     return [*sentences, *dict.fromkeys(curve.note for curve in curves if curve.predicted)]

@@ -6,7 +6,10 @@ from dataclasses import replace
 from itertools import product
 from typing import Any, Final
 
+import numpy as np
+
 from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.scaling.sweep.curves import ranks_in_words
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.comm.launch.hosts import slurm_tasks
@@ -14,6 +17,7 @@ from hpc_fl.comm.runtime import available_cores
 from hpc_fl.compression.four_bits import FOUR_BITS, short_name
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
+from hpc_fl.engine.assemble.parts import graph_edges, make_cohort
 from hpc_fl.errors import ConfigError
 
 Series = tuple[str, list[Point]]
@@ -43,6 +47,7 @@ def plan_series(opts: BenchmarkOptions, workload: SweepWorkload) -> tuple[SweepW
         raise ConfigError("case=sweep: none of these combinations can run, see above")
     _require_effects(opts, workload, [points[-1] for _, points in series])
     _report_scheme_keys(opts, workload, series)
+    _report_most_ranks(workload, [points[-1] for _, points in series])
     return workload, series
 
 
@@ -106,7 +111,10 @@ def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idl
         try:
             config = workload.config(point)
             if config.parties * config.parallel.party_ranks < point.ranks and not allow_idle:
-                raise ConfigError(f"{config.parties} parties would leave ranks idle; set more with total=")
+                raise ConfigError(f"{config.parties} parties would leave ranks idle")
+            # A graph may suit only some numbers of parties. One with groups also depends on their ranks.
+            if (topology := config.exchange.topology) is not None and "group" not in topology.options():
+                next(graph_edges(config, ()), None)
             valid.append(point)
         except ConfigError as error:
             skipped.setdefault(str(error), []).append(str(point.ranks))
@@ -114,6 +122,23 @@ def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idl
         options = (f"{key}={getattr(points[0], key)}" for key in ("scaling", "codec", "topology"))
         say(f"skipped {' '.join(options)} ranks={','.join(counts)}: {reason}")
     return valid
+
+
+def _report_most_ranks(workload: SweepWorkload, points: Sequence[Point]) -> None:
+    """Print on how many ranks the strong scaling of a user's run ends, and how to go further."""
+    strong = [point for point in points if point.scaling == "strong"]
+    if workload.is_built_in or not strong:
+        return
+    config = workload.config(max(strong, key=lambda point: point.parties))
+    training = make_cohort(config, np.ones(config.parties, np.int64)).expected()
+    if training < config.parties:
+        advice = "enlarge the cohort, or set cohort=all"
+    elif workload.parties.why_not_pooled:
+        advice = "let the data function return more parties"
+    else:
+        advice = f"divide the samples among more parties, as with total={2 * config.parties}"
+    ranks = ranks_in_words(training * config.parallel.party_ranks)
+    say(f"In strong scaling, a round has work for at most {ranks}. To go further, {advice}.")
 
 
 def _label(point: Point, config: Config, combinations: Sequence[Point]) -> str:
@@ -150,6 +175,7 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
     lacks_codec = lacks("codec", exchange.codec.name) and lacks("codec", short_name(exchange.codec))
     only_weak = lacks("scaling", "strong")
     needs_strong = "without scaling=strong"
+    keeps_sites = all(point.scaling == "weak" or point.parties == workload.base.parties for point in points)
     # For each key, whether it has no effect, and why.
     conditions = {
         "total": (only_weak, needs_strong),
@@ -162,6 +188,11 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
         "exchange.collective": (lacks("collective", "auto"), "beside the option collective"),
         "exchange.levels": (lacks("link", NONE), "with link, whose virtual hosts have one rank each"),
     }
+    if workload.parties.are_named:
+        conditions["partition"] = (
+            keeps_sites,
+            "on the parties of from_torch, without another total",
+        )
     for key, (is_idle, reason) in conditions.items():
         if is_idle and (key in opts.given or workload.sets(key)):
             raise ConfigError(f"{key}: has no effect {reason}; remove it")

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from hpc_fl.bench.processes import synthetic_run
+from hpc_fl.bench.scaling.sweep.parties import RunParties
 from hpc_fl.config import Config
+from hpc_fl.config.data import DIVISION
 from hpc_fl.config.load import apply_overrides, parse_override, read_config_file
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.overrides import overridden, set_key
 from hpc_fl.config.section import expand
-from hpc_fl.engine.assemble import make_dataset
 from hpc_fl.errors import ConfigError
 
 NONE: Final = "none"
@@ -38,6 +39,8 @@ _UNMEASURED: Final[Mapping[str, Any]] = {
     "exchange.warmup": 0,
 }
 """The keys of the work outside an ordinary round, with the values that switch that work off."""
+_KEPT_EVALUATION: Final = ("holdout", "function")
+"""The keys of ``evaluate`` that decide a party's training samples, and whether the run calls the model."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +75,7 @@ class SweepWorkload:
 
     Attributes:
         tree: The settings as in a YAML file, without ``scheme``.
+        parties: The parties that ``train`` would give the run. ``tree`` has their number and partition.
         scheme: The configured values of :data:`SCHEME_KEYS`.
         given: The dotted keys that were set on the command line.
         is_built_in: Whether the run trains the built-in MLP on synthetic data.
@@ -79,6 +83,7 @@ class SweepWorkload:
     """
 
     tree: dict[str, Any]
+    parties: RunParties
     scheme: dict[str, Any]
     given: frozenset[str]
     is_built_in: bool
@@ -86,7 +91,7 @@ class SweepWorkload:
 
     @classmethod
     def load(cls, file: str, settings: Mapping[str, str]) -> Self:
-        """Read a configuration file, if ``file`` is not empty, and apply the command line's ``settings``.
+        """Read a configuration file, if any, apply the command line's ``settings``, and open the data.
 
         Raises:
             ConfigError: If a setting is invalid or has no effect on a round, or the run cannot be scaled.
@@ -105,12 +110,18 @@ class SweepWorkload:
         for warning in origin.warnings:
             logging.getLogger(__name__).warning("%s", warning)
         # Switch off all other work, and set aside the exchange's keys that only some points can take.
-        for key, value in _UNMEASURED.items():
+        evaluation = tree.get("evaluate") or {}
+        for key, value in deepcopy(_UNMEASURED).items():
             set_key(tree, key.split("."), value)
+        tree["evaluate"] |= {key: evaluation[key] for key in _KEPT_EVALUATION if key in evaluation}
         scheme = {key: tree["exchange"].pop(key) for key in SCHEME_KEYS if key in tree["exchange"]}
-        workload = cls(tree, scheme, frozenset(settings), is_built_in)
-        _require_scalable(workload.base)
-        return workload
+        config = _validated(tree)
+        _require_scalable(config)
+
+        # A job gets every key written out, so the data could no longer decide on the parties there.
+        parties = RunParties.read(config)
+        tree |= parties.config.model_dump(mode="json", include=set(DIVISION))
+        return cls(tree, parties, scheme, frozenset(settings), is_built_in)
 
     @cached_property
     def base(self) -> Config:
@@ -130,6 +141,24 @@ class SweepWorkload:
         """Return the keys of ``scheme`` that a point runs without, each with the reason."""
         _, rejected = self._resolve(point)
         return rejected
+
+    def describe_parties(self, point: Point) -> str:
+        """Return a sentence on how a point's parties relate to the user's, or "" for the built-in run."""
+        parties = self.parties
+        if self.is_built_in:
+            return ""
+        if point.scaling == "weak":
+            cohort = "" if self.base.cohort.name == "all" else ", and all train in every round"
+            return (
+                f"Weak scaling replaces the run's {parties}: each new party draws "
+                f"{parties.mean_samples:,} samples from all data{cohort}."
+            )
+        if point.parties == self.base.parties:
+            return f"Strong scaling has the run's {parties}."
+        return (
+            f"Strong scaling replaces the run's {parties}: partition {self.config(point).partition.name} "
+            f"divides all samples among {point.parties:,}."
+        )
 
     def _resolve(self, point: Point) -> tuple[Config, dict[str, str]]:
         """Return a point's configuration, and the keys of ``scheme`` that it lacks, each with the reason."""
@@ -151,11 +180,12 @@ class SweepWorkload:
 
     def _tree_of(self, point: Point) -> dict[str, Any]:
         """Return a point's settings as in a YAML file, without the keys of ``scheme``."""
-        tree = deepcopy(self.tree) | {"parties": point.parties}
+        tree = deepcopy(self.tree)
         if point.scaling == "weak":
             # Each added party brings as much work as one of the configured run, whatever the data's size.
-            tree["parties"] *= point.ranks // self.base.parallel.party_ranks
-            tree |= {"partition": {"name": "sample", "size": self._party_samples}, "cohort": "all"}
+            tree |= self.parties.drawn_by(point.parties * point.ranks // self.base.parallel.party_ranks)
+        else:
+            tree |= self.parties.divided_among(point.parties)
         if point.params:
             # params = (features + 1 + classes) * hidden + classes
             hidden = max(1, round((point.params - _CLASSES) / (_FEATURES + 1 + _CLASSES)))
@@ -168,12 +198,6 @@ class SweepWorkload:
         if point.collective != "auto":
             exchange["collective"] = point.collective
         return tree
-
-    @cached_property
-    def _party_samples(self) -> int:
-        """The mean number of samples of a party in the configured run. This may load the data."""
-        size: int | None = getattr(self.base.partition, "size", None)
-        return size or max(1, len(make_dataset(self.base).train) // self.base.parties)
 
 
 def _built_in_run() -> dict[str, Any]:
