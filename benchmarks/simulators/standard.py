@@ -113,7 +113,7 @@ def scaling_point(seconds: Mapping[int, float], ranks: int, predicted: float) ->
 def probe() -> dict[str, Any]:
     """Measure the links and the step as ``hpc-fl probe`` does, and return the machine (collective)."""
     with worker(1) as (transport, _):
-        step = measure_step(transport, make_config(settings("scaling", 1)), crowding=1.0)
+        step, _ = measure_step(transport, make_config(settings("scaling", 1)), crowding=1.0)
         # Sleeping ranks need no core each, and the model is too small for the kernels' speed to matter.
         known = {"step": step, "places": None, "kernels": ASSUMED.kernels}
         return measure_links(transport).model_copy(update=known).model_dump(mode="json")

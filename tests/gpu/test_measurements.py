@@ -23,4 +23,4 @@ def test_probe_includes_the_queued_work_in_the_time_of_a_step(monkeypatch):
 
     monkeypatch.setattr(torch.cuda, "synchronize", drain_queue)
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
-    assert probe.measure_step(solo(), hpc_fl.make_config(BASE), crowding=1.0).value > 0
+    assert probe.measure_step(solo(), hpc_fl.make_config(BASE), crowding=1.0)[0].value > 0

@@ -28,9 +28,12 @@ def test_predictions_use_the_probes_measurements(tmp_path: Path) -> None:
     machine = Machine.load(file)
     assert machine.step is not None
     assert machine.within.bandwidth.source == machine.step.source == "measured"
-    told = hpc_fl("predict", "--machine", str(file), "--ranks", "64", "--nodes", "8")
+    told = hpc_fl(
+        "predict", "training.executor=loop", "--machine", str(file), "--ranks", "64", "--nodes", "8"
+    )
     assert told.returncode == 0, told.stderr
     assert "64 ranks on 8 nodes" in told.stdout
+    assert "local step is not used" not in told.stdout
     kernels = [line for line in told.stdout.splitlines() if "ns/element" in line and "a mask" not in line]
     assert all(line.endswith("measured") for line in kernels)
 

@@ -14,6 +14,7 @@ from hpc_fl.cluster.prediction.forecast import FLOPS, RoundForecast, nodes_for, 
 from hpc_fl.cluster.prediction.job import Workload, workload_of
 from hpc_fl.cluster.prediction.machine import Machine
 from hpc_fl.cluster.prediction.simulate import Scenario, Waits, simulate
+from hpc_fl.cluster.prediction.step import step_warning
 from hpc_fl.collectives.cost import ONE_BIT_CAUTION, Candidate, choose_codec, one_bit_saving
 from hpc_fl.collectives.formulas import WORK
 from hpc_fl.compression import QSGD, OneBit
@@ -57,6 +58,8 @@ def answer(
     scenario = None if simulated is None else scenario_of(simulated)
     job = replace(workload_of(config, parameters), buckets=buckets)
     per_node = ceil_div(ranks, nodes)
+    if other_step := step_warning(machine, job.step_of):
+        machine = machine.model_copy(update={"step": None})
 
     # Forecast each power of two below `ranks`, and `ranks` itself, with equally many ranks on a node.
     # At each count, the first forecast is that of the configured round, and the others are alternatives.
@@ -70,6 +73,8 @@ def answer(
     )
     yield forecast_table(forecasts)
     yield f"{job.loads}: the busiest rank takes {job.load(ranks).busiest:,.1f} steps a round"
+    if idle := round(job.load(ranks).idle):
+        yield _idle_warning(job, ranks, idle)
     if (gossip := job.gossip) is not None:
         yield f"barrier: {describe_barrier(gossip.barrier)}"
     if ignored := uncounted(config, step_is_known=machine.step is not None):
@@ -82,6 +87,8 @@ def answer(
     yield machine_table(_without_unused_kernels(machine, forecasts))
     if machine.step is None and job.steps:
         yield f"local step: assumed, as 6 FLOP per parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
+    if other_step:
+        yield other_step
 
     if scenario is not None:
         waits = None if gossip is None else Waits(gossip.messages(ranks, per_node), gossip.meets_every)
@@ -89,6 +96,17 @@ def answer(
     if plot is not None:
         draw(growth, plot)
         yield str(plot)
+
+
+def _idle_warning(job: Workload, ranks: int, idle: int) -> str:
+    """Return the line that says how many ranks train no party in a mean round, and why."""
+    assert job.loads is not None
+    parties = len(job.loads.sizes)
+    if job.cohort < parties:
+        cause = f"a round trains {job.cohort:,} of {parties:,} parties. Use fewer ranks or a larger cohort"
+    else:
+        cause = f"the run has only {parties:,} parties. Use fewer ranks or more parties"
+    return f"warning: {idle:,} of the {ranks:,} ranks would be idle, because {cause}."
 
 
 def _advice(

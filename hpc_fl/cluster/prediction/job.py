@@ -1,6 +1,6 @@
 """The description of a run that the cost model needs: model size, codec and local work."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -11,6 +11,7 @@ import torch
 from hpc_fl.cluster.prediction.gossip import Gossip, compared
 from hpc_fl.cluster.prediction.loads import Load, RankLoads
 from hpc_fl.cluster.prediction.machine import Machine
+from hpc_fl.cluster.prediction.step import describe_step
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import Shapes
 from hpc_fl.comm.threads.transport import solo
@@ -19,6 +20,7 @@ from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.barrier import barrier_reason
 from hpc_fl.config.codecs import CustomCodec
+from hpc_fl.config.data import CustomData, Files, Npz, counts_parties, unset_division
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.placement import why_parties_stay
 from hpc_fl.core.arithmetic import ceil_div
@@ -64,6 +66,7 @@ class Workload:
         scheme: The scheme that a sparse sum is asked for, or None for the default.
         loads: The work of each rank. None stands for equal parties, spread evenly.
         ruled_out: The codecs that ``codec: auto`` cannot take beside the other settings.
+        step_of: What decides the time of a local step; see :func:`describe_step`.
     """
 
     n: int
@@ -82,13 +85,14 @@ class Workload:
     scheme: str | None = None
     loads: RankLoads | None = None
     ruled_out: frozenset[str] = frozenset()
+    step_of: Mapping[str, str] = field(default_factory=dict)
 
     def load(self, ranks: int) -> Load:
         """Return the local work of a round on ``ranks`` ranks."""
         if self.loads is not None:
             return self.loads.on(ranks)
         parties = ceil_div(self.cohort, ranks)  # on the busiest rank
-        return Load(parties * self.steps, self.cohort * self.steps, parties)
+        return Load(parties * self.steps, self.cohort * self.steps, parties, max(0, ranks - self.cohort))
 
     def on(self, machine: Machine, ranks: int, nodes: int) -> ClusterModel:
         """Return the cost model of this work on ``ranks`` ranks of ``nodes`` such machines."""
@@ -102,7 +106,7 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
     Args:
         config: The run's configuration.
         parameters: A model size to use instead of building the configured model. With ``training.steps``,
-            the data are not read either, and parties count as equal.
+            parties count as equal, unless the data must be read because they decide on the parties.
 
     Raises:
         ConfigError: If training would reject the configuration, or the cost model does not cover it.
@@ -115,8 +119,12 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
     names: tuple[str, ...] = ()
     loaded = None
     model = None
-    # The data are needed to build the model, and to count the steps of an epoch.
-    if parameters is None or training.steps is None:
+    frozen = 0
+    step_of: dict[str, str] = {}
+    # The data are needed to build the model, to count the steps of an epoch, and to count the sites.
+    may_have_sites = isinstance(config.data, CustomData | Files | Npz) or counts_parties(config)
+    counts_sites = may_have_sites and "parties" in unset_division(config)
+    if parameters is None or training.steps is None or counts_sites:
         config, loaded = read_divided(config)
         dataset = as_dataset(loaded)
         sizes, names = _sizes_and_names(config, loaded, dataset)
@@ -126,6 +134,8 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
         parameters = model.trainable
         shapes = tuple(segment.shape for segment in model.segments)
+        frozen = sum(param.numel() for param in model.module.parameters() if not param.requires_grad)
+        step_of = describe_step(config, model.module, dataset.train, sizes)
 
     local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
     cohort = _cohort(config)
@@ -134,7 +144,7 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         parameters,
         cohort,
         steps=float(local.total(np.array([samples or 1]), [0])[0]),
-        flop=_FLOP * parameters * (training.step_size or samples or 1),
+        flop=_FLOP * (parameters + frozen) * (training.step_size or samples or 1),
         shapes=shapes,
         codec=_codec(config, parameters, shapes),
         collective="" if is_auto else config.exchange.carrier,
@@ -146,6 +156,7 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         scheme=sparse_scheme(config.exchange),
         loads=_loads(config, sizes, loaded, model),
         ruled_out=ruled_out_codecs(config) if is_auto else frozenset(),
+        step_of=step_of,
     )
 
 

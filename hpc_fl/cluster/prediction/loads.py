@@ -19,11 +19,19 @@ _MOST_DRAWS: Final = 1 << 16
 
 
 class Load(NamedTuple):
-    """A mean round's steps on the busiest rank and on all ranks, and the most parties on one rank."""
+    """The local work of a mean round.
+
+    Attributes:
+        busiest: The steps of the busiest rank.
+        total: The steps of all ranks.
+        parties: The most parties on one rank.
+        idle: The number of ranks that train no party, and are no servers.
+    """
 
     busiest: float
     total: float
     parties: float
+    idle: float
 
 
 @dataclass(frozen=True)
@@ -63,7 +71,8 @@ class RankLoads:
                 rank_of = homes[cohort]
             busiest = np.bincount(rank_of, weights=steps, minlength=1).max()
             parties = np.bincount(rank_of, minlength=1).max()
-            by_round.append((busiest, steps.sum(), parties))
+            idle = max(0, ranks - self.config.comm.servers - len(np.unique(rank_of)))
+            by_round.append((busiest, steps.sum(), parties, idle))
         return Load(*np.mean(by_round, axis=0).tolist())
 
     def __str__(self) -> str:

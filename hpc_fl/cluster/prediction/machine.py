@@ -78,6 +78,7 @@ class Machine(Section):
         within: The link between two ranks on one node.
         kernels: The kernel speeds, by codec.
         step: The seconds of a party's local step, if known.
+        step_of: The model and the settings for which ``step`` was measured. Files up to 0.10 lack them.
         message: The processor's seconds to send and to receive one message in Python.
         mask: Its seconds per element to generate and add one mask of secure aggregation.
         sends_from_gpus: Whether the probe's ranks had GPUs, and NCCL or a CUDA-aware MPI.
@@ -90,6 +91,7 @@ class Machine(Section):
     within: LinkSpeed
     kernels: dict[str, KernelSpeed]
     step: Estimate | None = None
+    step_of: dict[str, str] | None = None
     message: Estimate = Estimate.of(30e-6, "assumed")
     mask: Estimate = Estimate.of(1e-9, "assumed")
     sends_from_gpus: bool = False

@@ -12,6 +12,7 @@ import torch
 
 from hpc_fl.cluster.prediction.machine import ASSUMED, Estimate, KernelSpeed, LinkSpeed, Machine
 from hpc_fl.cluster.prediction.round_clock import RoundClock
+from hpc_fl.cluster.prediction.step import describe_step
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import CANDIDATES
 from hpc_fl.collectives.formulas import work_of
@@ -29,6 +30,7 @@ from hpc_fl.compression.registry import CODECS
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS
+from hpc_fl.config.data import unset_division
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.core.versions import git_commit
 from hpc_fl.engine.assemble import make_context
@@ -99,13 +101,12 @@ def measure_machine(
         "commit": git_commit() or "unknown",
     }
     speeds = _speeds(transport, world)
-    step = None if config is None else measure_step(transport, config, crowding)
+    step, step_of = (None, None) if config is None else measure_step(transport, config, crowding)
     sends_from_gpus = all(
         allgather_json(transport, torch.cuda.is_available() and takes_device_memory(transport))
     )
-    return links.model_copy(
-        update={"about": about, "kernels": speeds, "step": step, "sends_from_gpus": sends_from_gpus}
-    )
+    measured = {"kernels": speeds, "step": step, "step_of": step_of, "sends_from_gpus": sends_from_gpus}
+    return links.model_copy(update={"about": about, **measured})
 
 
 def measure_links(transport: Transport) -> Machine:
@@ -203,10 +204,11 @@ def _product(alone: Estimate, slower: Estimate) -> Estimate:
     )
 
 
-def measure_step(transport: Transport, config: Config, crowding: float) -> Estimate:
-    """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
+def measure_step(transport: Transport, config: Config, crowding: float) -> tuple[Estimate, dict[str, str]]:
+    """Return the seconds of a local step, corrected for oversubscribed cores, and the step's description."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
-    context = make_context(config.model_copy(update={"training": training}), transport, Spans())
+    shortened = config.model_copy(update={"training": training})
+    context = make_context(shortened, transport, Spans(), unset=unset_division(config))
     parties = context.parties.store.party_ids[:_PARTIES]
     received = context.model.values.clone()
     gpus = [device for device in context.model.devices if device.type == "cuda"]
@@ -219,4 +221,7 @@ def measure_step(transport: Transport, config: Config, crowding: float) -> Estim
         step_seconds.append(
             max_over_ranks(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0)
         )
-    return estimate([seconds / crowding for seconds in step_seconds[1:]])
+    step_of = describe_step(
+        config, context.model.module, context.parties.dataset.train, context.parties.sizes
+    )
+    return estimate([seconds / crowding for seconds in step_seconds[1:]]), step_of
