@@ -183,7 +183,9 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
 
 
 def predict(settings: dict[str, Any]) -> list[int]:
-    """Return the peaks that ``hpc-fl plan`` prints."""
+    """Return the peaks that ``hpc-fl plan`` prints, on the CPU without the idle process."""
     from hpc_fl.engine.assemble import MemoryPlan
 
-    return [peak.total for peak in MemoryPlan(make_config(settings)).peaks]
+    idle = resident()["VmRSS"]
+    peaks = MemoryPlan(make_config(settings)).peaks
+    return [peak.total - idle if peak.device.type == "cpu" else peak.total for peak in peaks]

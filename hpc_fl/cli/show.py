@@ -203,6 +203,7 @@ def plan(
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())
     typer.echo("model and state: the first table's buffers, plus activations, temporaries and frozen weights")
+    typer.echo(f"\n{memory.describe_host_memory()}")
     typer.echo(f"\n{memory.describe_checkpoints()}")
 
     try:

@@ -15,7 +15,7 @@ from hpc_fl.core.packed import packed_keys
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.models.trials.preserve import Digest, digest_in_place
 
-_LEAST_SHARE: Final = 0.1
+LEAST_FROZEN_SHARE: Final = 0.1
 """A smaller share of frozen bytes, such as a constant mask, is not worth a second file."""
 
 
@@ -31,7 +31,7 @@ def frozen_keys(context: RunContext) -> dict[str, str]:
 
     sizes = {key: tensor.nbytes for key, tensor in tensors_of(module).items()}
     frozen_bytes = sum(sizes[key] for key in keys)
-    return keys if frozen_bytes >= _LEAST_SHARE * sum(sizes.values()) else {}
+    return keys if frozen_bytes >= LEAST_FROZEN_SHARE * sum(sizes.values()) else {}
 
 
 class FrozenWeights:

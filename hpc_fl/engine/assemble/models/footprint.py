@@ -164,6 +164,17 @@ class RunBuffers:
             copies += self._shared * self._stored_residuals(nodes)
         return round(4 * self._elements * copies)
 
+    def party_model_bytes(self) -> int:
+        """Estimate the parties' own models or personal layers, which the best round keeps."""
+        has_own_model = self._gossip or self.config.streams or self.config.strategy.name == "ditto"
+        copies = 1 if has_own_model else 1 - self._shared
+        return round(self._stored_parties * copies * self.copy_bytes)
+
+    @property
+    def copy_bytes(self) -> int:
+        """The bytes of one float32 copy of the trainable parameters."""
+        return 4 * self._elements
+
     @property
     def _stored_parties(self) -> int:
         """The number of parties that have state by the end of the run."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, replace
 from functools import cached_property
+from importlib import import_module
 from math import ceil
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.assemble.models.disk import disk_space
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
 from hpc_fl.engine.assemble.models.residual_advice import residual_advice
@@ -36,6 +38,7 @@ from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
 from hpc_fl.engine.assemble.parts import personal_patterns
 from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.assemble.training.loss import make_loss
+from hpc_fl.errors import HpcFlError
 from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
@@ -57,7 +60,7 @@ class Peak:
         rank: The rank within the party.
         device: The device.
         model: Weights, gradients, all state and buffers, and activations.
-        other: The samples and, on the CPU, the libraries that a run loads beyond an idle process.
+        other: The samples and, on the CPU, the interpreter with its libraries.
     """
 
     rank: int
@@ -87,7 +90,6 @@ class MemoryPlan:
     """
 
     def __init__(self, config: Config, ranks: int | None = None) -> None:
-        self._idle = _resident()  # The baseline from which ``peaks`` measures the libraries.
         config, opened = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
@@ -142,17 +144,34 @@ class MemoryPlan:
     def peaks(self) -> list[Peak]:
         """The peak of each device of each rank of a party, over training, evaluation and checkpoints."""
         model = self._split_peaks() if self.is_split else {(0, self._device): self._unsplit_peak()}
-        store = self._parties.store
-        loaded = sample_bytes(store)
+        loaded = sample_bytes(self._parties.store)
         data = loaded * self.buffers.hosted // self._config.parties + self._other_data_bytes()
-        # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
-        weights = sum(param.nbytes for param in self._built.module.parameters()) if self.fallback else 0
-        libraries = max(0, _resident() - self._idle - loaded - weights)
+        libraries = self._libraries
         return [
             # The samples count only on the main device, and the libraries only on the CPU.
             Peak(rank, device, nbytes, data * (device == self._device) + libraries * (device == _CPU))
             for (rank, device), nbytes in model.items()
         ]
+
+    @property
+    def host_peak(self) -> int:
+        """The most bytes of host memory that a rank needs, also if it trains on GPUs."""
+        if on_cpu := [peak.total for peak in self.peaks if peak.device == _CPU]:
+            return max(on_cpu)
+        weights = self._weight_bytes if self.fallback else 0
+        footprint = replace(self.buffers, through_host=True).footprint()
+        return self._libraries + weights + round(4 * self.elements * (footprint.on_host + footprint.staged))
+
+    @cached_property
+    def _libraries(self) -> int:
+        """The bytes of the interpreter, the libraries and the data source, as measured in this process."""
+        _import_as_a_run(self._config)
+        weights = self._weight_bytes if self.fallback else 0
+        return max(0, _resident() - sample_bytes(self._parties.store) - weights)
+
+    @property
+    def _weight_bytes(self) -> int:
+        return sum(param.nbytes for param in self._built.module.parameters())
 
     def _other_data_bytes(self) -> int:
         """Return the bytes of a rank's share of the test set, and of the batches that are read ahead."""
@@ -190,18 +209,31 @@ class MemoryPlan:
         return table
 
     def describe_checkpoints(self) -> str:
-        """Return the disk space that the checkpoints need without frozen weights, and any advice on it."""
-        checkpoint_bytes = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
-        count = self._config.checkpoint.most_at_once(self._config.rounds)
-        total = format_bytes(count * checkpoint_bytes)
-        line = f"checkpoints: about {format_bytes(checkpoint_bytes)} each, and {total} for {count} at once"
+        """Return the disk space that the checkpoints and the whole run folder need, and any advice on it."""
+        space = disk_space(self.buffers)
+        line = f"checkpoints: about {format_bytes(space.checkpoint)} each, {space.checkpoints} at once"
         if self._config.exchange.levels == 2:
             line += " (with one rank on each node, because a node's ranks share one residual)"
         if self._config.exchange.codec.name == "auto":
             line += " (without the residuals that exchange.codec=auto adds if it chooses fourbit)"
         if advice := residual_advice(self.buffers, nodes=self.buffers.ranks):
             line += f"\n{advice}"
-        return line
+        parts = {
+            "checkpoints": space.checkpoints * space.checkpoint,
+            "frozen weights": space.frozen,
+            "best round": space.best_rounds * space.best_round,
+            "final model": space.final_model,
+        }
+        listed = ", ".join(f"{name} {format_bytes(nbytes)}" for name, nbytes in parts.items() if nbytes)
+        return f"{line}\ndisk space: up to {format_bytes(sum(parts.values()))} ({listed})"
+
+    def describe_host_memory(self) -> str:
+        """Return a rank's host memory, and what it means for a Slurm job."""
+        return (
+            f"host memory: about {format_bytes(self.host_peak)} a rank, of which the interpreter and its "
+            f"libraries take {format_bytes(self._libraries)}. Slurm's --mem must exceed that times the ranks "
+            "of a node."
+        )
 
     def peak_table(self) -> Table:
         """Return the predicted peaks next to the memory that is free on this machine."""
@@ -274,6 +306,22 @@ class MemoryPlan:
         return self.buffers.footprint().peak(
             list(sizes.values()), step, *self._evaluation([frozenset(sizes)])
         )
+
+
+def _import_as_a_run(config: Config) -> None:
+    """Import what rank 0 loads for its rounds and its records, and planning does not need."""
+    telemetry = config.telemetry
+    settings = {
+        "hpc_fl.engine.session": True,
+        "hpc_fl.engine.report.html": telemetry.report,
+        "tensorboard.summary.writer.event_file_writer": telemetry.tensorboard,
+        "mlflow": telemetry.mlflow,
+        "wandb": telemetry.wandb,
+    }
+    for module, setting in settings.items():
+        if setting is not False:  # None uses a package if it is installed.
+            with suppress(ImportError, HpcFlError):
+                import_module(module)
 
 
 def _resident() -> int:

@@ -1,0 +1,116 @@
+"""``hpc-fl plan`` predicts the files of a real run folder, and the host memory of a real rank."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+import torch
+from laws.training_laws import config, run
+from torch import nn
+
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.assemble.models.disk import disk_space
+
+WIDTH = 300
+
+
+def layers():
+    return nn.Sequential(*(nn.Linear(*shape) for shape in [(5, WIDTH), *[(WIDTH, WIDTH)] * 3, (WIDTH, 3)]))
+
+
+def backbone():
+    model = layers()
+    model[:3].requires_grad_(False)
+    return model
+
+
+def small_frozen_part():
+    model = layers()
+    model[0].requires_grad_(False)
+    return model
+
+
+def tied(frozen=False):
+    model = layers()
+    model[2].weight = model[1].weight.requires_grad_(not frozen)
+    return model
+
+
+def halves():
+    return backbone().to(torch.bfloat16)
+
+
+def adapters():
+    import peft
+
+    return peft.get_peft_model(layers(), peft.LoraConfig(r=64, target_modules=["1", "2"]))
+
+
+def stored(folder, pattern):
+    return sum(file.stat().st_size for file in folder.glob(pattern) if file.suffix == ".safetensors")
+
+
+def of(function, **args):
+    return {"model": {"name": f"{__name__}:{function.__name__}", "args": args}}
+
+
+CASES = {
+    "trained": of(layers),
+    "frozen backbone": of(backbone),
+    "frozen weights left out": of(backbone) | {"checkpoint": {"frozen": False}},
+    "small frozen part": of(small_frozen_part),
+    "tied": of(tied),
+    "tied and frozen": of(tied, frozen=True),
+    "bfloat16": of(halves),
+    "adapters": of(adapters),
+    "gossip": of(backbone) | {"exchange": {"topology": "ring"}},
+    "ditto": of(backbone) | {"strategy": "ditto"},
+    "ensemble": of(backbone) | {"strategy": "ensemble"},
+    "personal": of(layers) | {"training": {"steps": 1, "executor": "loop", "personal": ["3.*"]}},
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("case", CASES)
+def test_each_part_of_the_planned_disk_space_is_that_of_the_run_folder(case, tmp_path):
+    if case == "adapters":
+        pytest.importorskip("peft")
+    keys = {"rounds": 1, "parties": 3, "training": {"steps": 1, "executor": "loop"}} | CASES[case]
+    run(solo(), tmp_path, **keys)
+    space = disk_space(MemoryPlan(config(**keys)).buffers)
+    planned = {
+        "checkpoints/round-*/*": space.checkpoints * space.checkpoint,
+        "checkpoints/best/*/*": space.best_rounds * space.best_round,
+        "checkpoints/frozen-*": space.frozen,
+    }
+    real = {pattern: stored(tmp_path, pattern) for pattern in planned}
+    assert planned == pytest.approx(real, rel=0.02)
+    assert space.final_model == pytest.approx(stored(tmp_path, "**/*") - sum(real.values()), rel=0.02)
+
+
+def test_the_printed_total_covers_the_folder_of_a_longer_run(tmp_path):
+    keys = of(backbone) | {"rounds": 7, "checkpoint": {"every": 2, "keep": 2, "seconds": None}}
+    run(solo(), tmp_path, **keys)
+    told = MemoryPlan(config(**keys)).describe_checkpoints()
+    total = 1e6 * float(re.search(r"disk space: up to ([\d.]+) MB", told)[1])
+    assert stored(tmp_path, "**/*") < total < 1.4 * stored(tmp_path, "**/*")
+
+
+@pytest.mark.slow
+def test_the_planned_host_memory_is_the_peak_of_a_real_rank(tmp_path):
+    def output(*words):
+        keys = [
+            "data={name: synthetic, samples: 200, test_samples: 50}",
+            "model=mlp",
+            "rounds=1",
+            "device=cpu",
+        ]
+        command = [sys.executable, "-m", "hpc_fl", *words, *keys]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=180)
+
+    planned = 1e6 * float(re.search(r"host memory: about ([\d.]+) MB", output("plan").stdout)[1])
+    trained = output("train")
+    peak = 2**20 * int(re.search(r"peak memory of a rank +(\d+)", trained.stdout + trained.stderr)[1])
+    assert planned == pytest.approx(peak, rel=0.15)
