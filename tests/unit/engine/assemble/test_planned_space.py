@@ -98,19 +98,21 @@ def test_the_printed_total_covers_the_folder_of_a_longer_run(tmp_path):
     assert stored(tmp_path, "**/*") < total < 1.4 * stored(tmp_path, "**/*")
 
 
+# The peak that a run prints would include that of the process which has started it.
+WITH_STATUS = """
+import atexit, pathlib, runpy
+atexit.register(lambda: print(pathlib.Path("/proc/self/status").read_text()))
+runpy.run_module("hpc_fl", run_name="__main__")
+"""
+
+
 @pytest.mark.slow
 def test_the_planned_host_memory_is_the_peak_of_a_real_rank(tmp_path):
-    def output(*words):
-        keys = [
-            "data={name: synthetic, samples: 200, test_samples: 50}",
-            "model=mlp",
-            "rounds=1",
-            "device=cpu",
-        ]
-        command = [sys.executable, "-m", "hpc_fl", *words, *keys]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=180)
+    def output(name):
+        keys = ["data={name: synthetic, samples: 200}", "model=mlp", "rounds=1", "device=cpu"]
+        command = [sys.executable, "-c", WITH_STATUS, name, *keys]
+        return subprocess.check_output(command, cwd=tmp_path, text=True, timeout=180)
 
-    planned = 1e6 * float(re.search(r"host memory: about ([\d.]+) MB", output("plan").stdout)[1])
-    trained = output("train")
-    peak = 2**20 * int(re.search(r"peak memory of a rank +(\d+)", trained.stdout + trained.stderr)[1])
+    planned = 1e6 * float(re.search(r"host memory: about ([\d.]+) MB", output("plan"))[1])
+    peak = 1024 * int(re.search(r"VmHWM:\s+(\d+)", output("train"))[1])
     assert planned == pytest.approx(peak, rel=0.15)
