@@ -18,4 +18,8 @@
 python=(apptainer exec --bind "$PWD" "$IMAGE" python3) # with GPUs: exec --nv
 # srun does not take --cpus-per-task from sbatch since Slurm 22.05.
 launcher=(srun --mpi=pmix --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
-source hpc_fl/cluster/slurm/job.sh "$@"
+# The job's body comes from the image, so the node needs no installation.
+body="$("${python[@]}" -P -c 'import hpc_fl, pathlib
+for name in "requeue.sh", "job.sh":
+    print(pathlib.Path(*hpc_fl.__path__, "cluster/slurm", name).read_text())')" || exit 2
+source <(echo "$body") "$@"

@@ -18,4 +18,6 @@
 # Several GPUs for each rank instead, with parallel.devices=[cuda:0,cuda:1]: half the ranks, and Slurm's own launcher,
 # which shows a rank its GPUs only:
 #   launcher=(srun --mpi=pmix --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpus-per-task=2)
-source hpc_fl/cluster/slurm/job.sh "$@"
+package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
+    { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
+source "$package/cluster/slurm/job.sh" "$@"

@@ -18,4 +18,6 @@
 #SBATCH --time=01:00:00
 
 launcher=(srun --mpi=pmix --het-group=0,1)
-source hpc_fl/cluster/slurm/job.sh "$@"
+package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
+    { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
+source "$package/cluster/slurm/job.sh" "$@"

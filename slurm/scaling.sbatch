@@ -6,7 +6,7 @@
 #
 # Submit as train.sbatch says. The arguments are those of `hpc-fl bench scaling case=sweep`. The results are
 # scaling.png, scaling.csv and, for `hpc-fl predict`, machine.yaml in runs/scaling-JOBID. A requeued job skips what it
-# has measured.
+# has measured. `hpc-fl submit --scaling` writes such a script.
 
 #SBATCH --job-name=hpc-fl-scaling
 #SBATCH --nodes=2
@@ -17,14 +17,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-set -euo pipefail
-# Slurm 23.02.3 and 23.02.4 do not derive SLURM_NTASKS from --ntasks-per-node.
-[[ -v SLURM_NTASKS || ! -v SLURM_NTASKS_PER_NODE ]] || export SLURM_NTASKS=$((SLURM_NNODES * SLURM_NTASKS_PER_NODE))
-run_dir="runs/scaling-$SLURM_JOB_ID"
-machine="$run_dir/machine.yaml"
-mkdir -p "$run_dir"
-export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
-
-[[ -s "$machine" ]] || .venv/bin/python -P -m hpc_fl probe -n "$SLURM_NTASKS" --output "$machine"
-own_ranks=yes
-source hpc_fl/cluster/slurm/job.sh bench scaling case=sweep "machine=$machine" "csv=$run_dir/scaling.csv" "$@"
+scaling=yes
+package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
+    { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
+source "$package/cluster/slurm/job.sh" "$@"

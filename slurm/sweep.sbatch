@@ -18,4 +18,6 @@
 runs=(seed={0..2}" exchange.codec="{identity,fourbit}) # bash writes out every combination
 run_dir="runs/sweep-$SLURM_ARRAY_JOB_ID/$SLURM_ARRAY_TASK_ID"
 read -ra settings <<<"${runs[$SLURM_ARRAY_TASK_ID]}"
-source hpc_fl/cluster/slurm/job.sh "$@" "${settings[@]}"
+package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
+    { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
+source "$package/cluster/slurm/job.sh" "$@" "${settings[@]}"

@@ -75,6 +75,11 @@ def lasting_imports() -> Iterator[None]:
         gc.enable()
 
 
+def is_script(word: str) -> bool:
+    """Return whether an argument names a Python script, and is no setting whose value ends like one."""
+    return word.endswith(".py") and ("=" not in word or Path(word).is_file())
+
+
 def split_settings(settings: list[str]) -> tuple[Path | None, list[str]]:
     """Return the configuration file among the settings, if there is one, and the overrides."""
     files = [word for word in settings if "=" not in word]

@@ -3,36 +3,43 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Container
 from contextlib import nullcontext
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from time import strftime
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
-from hpc_fl.cli.app import Settings, app, load, newest_run, warn_of_settings, with_elastic
+from hpc_fl.cli.app import app, is_script, newest_run
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import reject
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
+    from hpc_fl.cli.submitted import Submitted
+    from hpc_fl.cluster.slurm.allocation import AllocationRequest, Options
+    from hpc_fl.cluster.slurm.defaults import ClusterDefaults
     from hpc_fl.cluster.slurm.submission import BatchJob
-    from hpc_fl.cluster.slurm.sweep import Sweep
-    from hpc_fl.config import Config
 
+WORDS = "A YAML configuration file and settings that override it, or a script that calls hpc_fl.train."
 TIME = "Time limit: 30 (minutes), 8:00:00 or 2-12:00:00. A run that needs longer resumes by itself."
 ARRAY = "Sweep with one run per combination: 'seed=0..4 exchange.codec=fourbit,onebit %8' (8 at a time)."
 RANKS = "Ranks per node (default: 1)."
 CORES = "Cores per rank (default: 1)."
-RESUME = "Resume the run in --run-dir, or the newest run with the configured name."
-OPTION = "Any other sbatch option, such as mem=64G or exclusive. Repeatable."
+RESUME = "Resume the run or sweep in --run-dir, or the newest run, with its job's other options."
+OPTION = "Any other sbatch option, such as mem=64G or exclusive. mem= removes one. Repeatable."
 ELASTIC = "Continue on the other nodes, from memory, when a rank or a node is lost."
 SPARES = "With --elastic: this many of the job's ranks wait as spares, on its last nodes."
 DRY_RUN = "Print the batch script without writing or submitting it."
 DOCTOR = "Run hpc-fl doctor --cluster on the nodes instead of training."
+SCALING = "Run hpc-fl bench scaling case=sweep with these arguments, on the job's nodes."
 FOLLOW = "Wait for the job, print its output until it ends, and exit with its exit code."
 RUNS = Path("runs")
+OF_ONE_START = ("hold", "begin", "deadline", "dependency")
+"""Options that say when one job starts, and would hold up or reject the job that resumes it."""
 
 Target = Annotated[
     str | None,
@@ -40,16 +47,57 @@ Target = Annotated[
 ]
 
 
+class WithScriptArguments(TyperCommand):
+    """A command that leaves a script its arguments: the words after it that are not the command's options."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        from hpc_fl.cluster.slurm.script import has_option, job_options_of
+
+        takes_value = {"--help": False}
+        for option in self.params:
+            if hasattr(option, "is_flag"):
+                takes_value |= dict.fromkeys(option.opts, not option.is_flag)
+        own: list[str] = []
+        script: list[str] = []
+        words = iter(args)
+        for word in words:
+            name, sign, _ = word.partition("=")
+            if word == "--":
+                (script or own).extend(words if script else [word, *words])
+            elif name in takes_value:
+                is_shared = script and Path(script[0]).is_file() and has_option(script[0], name)
+                if is_shared and name not in job_options_of(script[0]):
+                    raise ConfigError(
+                        f"{name}: is an option of both submit and {script[0]}; put it before the script for "
+                        "submit, or after -- for the script"
+                    )
+                own.append(word)
+                if takes_value[name] and not sign:
+                    own += islice(words, 1)
+            elif script or is_script(word):
+                script.append(word)
+            else:
+                own.append(word)
+        return super().parse_args(ctx, [*own, "--", *script] if script else own)
+
+
 @app.command(
+    cls=WithScriptArguments,
     epilog=examples(
         "submit my.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
         "submit my.yaml --array 'seed=0..4'",
+        "submit --run-dir runs/my-run --resume rounds=100",
+        "submit -N 2 train.py --lr 0.1",
+        "submit --scaling my.yaml -N 8 --ntasks-per-node 4",
         "submit my.yaml -N 5 --elastic --spares 1",
         "submit --doctor -N 2 --ntasks-per-node 4 --gpus-per-node 4",
-    )
+    ),
 )
 def submit(
-    settings: Settings = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[CONFIG.yaml] [key.sub=value ...] or SCRIPT.py [ARGUMENT ...]", help=WORDS),
+    ] = None,
     nodes: Annotated[
         int | None, typer.Option("-N", "--nodes", min=1, help="Number of nodes (default: 1).")
     ] = None,
@@ -65,72 +113,92 @@ def submit(
     ] = None,
     resume: Annotated[bool, typer.Option("--resume", help=RESUME)] = False,
     elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
-    spares: Annotated[int, typer.Option(min=0, show_default=False, help=SPARES)] = 0,
+    spares: Annotated[int | None, typer.Option(min=0, help=SPARES)] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
     doctor: Annotated[bool, typer.Option("--doctor", help=DOCTOR)] = False,
+    scaling: Annotated[bool, typer.Option("--scaling", help=SCALING)] = False,
 ) -> None:
-    """Submit a training run or a sweep as a Slurm job.
+    """Submit a run, a sweep or your script as a Slurm job.
 
     Writes the batch script into the run's folder, checks it and submits it. Put the defaults for all your
     jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
+
+    A script gets the words after it, except the options of submit. It gets all words after --.
     """
-    from hpc_fl.cli.sweep import warn_of_idle_codecs
-    from hpc_fl.cluster.slurm import submit as batch
+    from hpc_fl.cli import submitted
     from hpc_fl.cluster.slurm.allocation import resolve_request
     from hpc_fl.cluster.slurm.defaults import read_cluster_defaults
-    from hpc_fl.cluster.slurm.idle_gpus import idle_gpu_warning
-    from hpc_fl.cluster.slurm.submission import noting_rejection, remember
-    from hpc_fl.cluster.slurm.sweep import SINGLE_RUN, read_sweep
+    from hpc_fl.cluster.slurm.script import StoredJob
+    from hpc_fl.cluster.slurm.submission import noting_rejection
 
+    words = settings or []
+    has_script = any(map(is_script, words))
     sbatch_options = {
         "nodes": nodes, "ntasks-per-node": ntasks_per_node, "cpus-per-task": cpus_per_task,
         "gpus-per-node": gpus_per_node, "time": time, "partition": partition,
     }  # fmt: skip
+    training_options: dict[str, object] = {"--array": array, "--elastic": elastic, "--spares": spares or None}
     with nullcontext() if dry_run else noting_rejection(RUNS):
-        # ``request`` holds the resources to ask Slurm for, and ``site`` the defaults of this cluster.
-        request, site = resolve_request(
-            read_cluster_defaults(), [*map(_option, option or []), *sbatch_options.items()]
-        )
-        sweep = SINGLE_RUN if array is None else read_sweep(array)
-
         if doctor:
-            training_options: dict[str, object] = {
-                "--array": array,
-                "--resume": resume,
-                "--elastic": elastic,
-                "--spares": spares or None,
-            }
-            training_settings = dict.fromkeys(settings or (), True)
-            reject(training_options | training_settings, "--doctor trains nothing; remove this")
-            runs: dict[str, Config] = {}
-            folder = run_dir or RUNS / strftime("doctor-%Y%m%d-%H%M%S")
-            submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
-        else:
-            words = settings or []
-            # A single run is handled as a sweep of one task.
-            if resume and run_dir is None:
-                run_dir = newest_run(words)
-            if elastic:
-                words = with_elastic(words)
-            runs = _configurations(sweep, words, run_dir if resume else None)
-            if array is not None and request.ranks == 1:
-                warn_of_idle_codecs(runs, "--ntasks-per-node 2")
-            submission, script = batch.prepare(
-                runs, request, site,
-                run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,
-            )  # fmt: skip
-            warnings = (idle_gpu_warning(config, request, site, spares) for config in runs.values())
-            for warning in dict.fromkeys(filter(None, warnings)):
-                typer.echo(f"hpc-fl submit: warning: {warning}", err=True)
+            others = {"--resume": resume, "--scaling": scaling, **dict.fromkeys(words, True)}
+            reject(training_options | others, "--doctor trains nothing; remove this")
+        if resume and run_dir is None:
+            if has_script or scaling or array is not None:
+                raise ConfigError("--resume: give the job's folder with --run-dir")
+            run_dir = newest_run(words)
+        earlier = submitted.resumed_job(run_dir) if resume and run_dir else StoredJob()
 
-        if dry_run:
-            typer.echo(script, nl=False)
-            batch.warn_if_unschedulable(script)
+        # ``request`` holds the resources to ask Slurm for, and ``site`` the defaults of this cluster.
+        given = [*map(_option, option or []), *sbatch_options.items()]
+        kept = _lasting(earlier.options, dict(given))
+        request, site = resolve_request(read_cluster_defaults(), given, kept)
+
+        job: Submitted | None
+        if doctor:
+            job = submitted.doctor_job(run_dir)
+        elif has_script or earlier.work.kind == "script":
+            reject(training_options | {"--scaling": scaling}, "needs a configuration; remove it for a script")
+            job = submitted.script_job(words, run_dir, earlier.work, resume=resume)
+        elif scaling or earlier.work.kind == "scaling":
+            reject(training_options, "the scaling sweep chooses its runs itself; remove this")
+            job = submitted.scaling_job(words, run_dir, earlier.work, resume=resume)
         else:
-            description = f"{request}" if sweep is SINGLE_RUN else f"{len(runs)} runs, each with {request}"
-            job_id = batch.submit_job(submission, script, runs)
-            remember(submission, RUNS)
-            _announce(job_id, description, submission.folder)
+            job = submitted.training_job(
+                words, array, run_dir, earlier.work, resume=resume, elastic=elastic, spares=spares
+            )
+
+        if job is None:
+            typer.echo("no run is missing, so no job is submitted")
+        else:
+            _submit(job, request, site, run_dir, dry_run=dry_run)
+
+
+def _submit(
+    job: Submitted, request: AllocationRequest, site: ClusterDefaults, run_dir: Path | None, *, dry_run: bool
+) -> None:
+    """Check that the job fits the request, and submit it or print its script."""
+    from hpc_fl.cli.sweep import warn_of_idle_codecs
+    from hpc_fl.cluster.slurm import submit as batch
+    from hpc_fl.cluster.slurm.idle_gpus import idle_gpu_warning
+    from hpc_fl.cluster.slurm.submission import remember
+
+    work = job.work
+    batch.check_configs(job.configs, request, site, work.spares)
+    if work.tasks and request.ranks == 1:
+        warn_of_idle_codecs(job.configs, "--ntasks-per-node 2")
+    submission, script = batch.prepare(request, site, job.named, run_dir, work, dry_run=dry_run)
+    warnings = (idle_gpu_warning(config, request, site, work.spares) for config in job.configs)
+    for warning in dict.fromkeys(filter(None, warnings)):
+        typer.echo(f"hpc-fl submit: warning: {warning}", err=True)
+
+    if dry_run:
+        typer.echo(script, nl=False)
+        batch.warn_if_unschedulable(script)
+        return
+    description = f"{len(work.tasks)} runs, each with {request}" if work.tasks else f"{request}"
+    job_id = batch.submit_job(submission, script, job.settings)
+    remember(submission, RUNS)
+    _announce(job_id, description, submission.folder)
 
 
 NEXT = {
@@ -147,43 +215,29 @@ def _announce(number: str, description: str, folder: Path) -> None:
         typer.echo(f"  hpc-fl {arguments:<16} {meaning}")
 
 
-def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> dict[str, Config]:
-    """Return each run's configuration by folder name. ``resumed`` is the folder of the runs to resume."""
-    if resumed is not None:
-        _check_resumed(resumed, sweep, settings)
-    runs = {
-        task.name: load([*settings, *task.settings], resumed and resumed / task.name) for task in sweep.tasks
-    }
-    warn_of_settings(*runs.values())
-    return runs
-
-
-def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:
-    """Reject --resume if there is no run, or if an unstarted task would get the default configuration."""
-    from hpc_fl.engine.rundir import RunDir
-
-    missing = [task.name for task in sweep.tasks if not RunDir(folder / task.name).holds_run()]
-    if len(missing) == len(sweep.tasks):
-        raise ConfigError(f"--resume: no run in {folder / missing[0]}; give the folder of one with --run-dir")
-    # A word without "=" would be a configuration file.
-    if missing and all("=" in word for word in settings):
-        raise ConfigError(f"--resume: {folder / missing[0]} has not begun; give the configuration file, too")
+def _lasting(stored: Options, given: Container[str]) -> Options:
+    """Return the options that a resumed job keeps, and name those that it does not."""
+    for key in OF_ONE_START:
+        if key in stored and key not in given:
+            typer.echo(f"hpc-fl submit: --sbatch {key} applied only to the earlier job's start", err=True)
+    return {key: value for key, value in stored.items() if key not in OF_ONE_START}
 
 
 def _option(text: str) -> tuple[str, str | bool]:
-    """Parse a value of ``--sbatch``: "mem=64G" is ("mem", "64G"), and "exclusive" is ("exclusive", True)."""
+    """Parse a value of ``--sbatch``. "mem=64G" has the value "64G", "exclusive" True, and "mem=" False."""
     key, sign, value = text.partition("=")
-    return key.lstrip("-"), value if sign else True
+    return key.lstrip("-"), (value or False) if sign else True
 
 
 def _short(path: Path) -> Path:
     return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
 
-def _find(target: str | None) -> BatchJob:
-    from hpc_fl.cluster.slurm.submission import find
+def _find(target: str | None) -> list[BatchJob]:
+    """Return the job that ``target`` names. A sweep's folder may have several, with the newest last."""
+    from hpc_fl.cluster.slurm.submission import find, jobs_of
 
-    return find(target, RUNS)
+    return jobs_of(find(target, RUNS), target)
 
 
 @app.command(epilog=examples("status 12345"))
@@ -194,7 +248,7 @@ def status(target: Target = None) -> None:
     """
     from hpc_fl.cluster.slurm.status import print_progress
 
-    print_progress(_find(target))
+    print_progress(*_find(target))
 
 
 @app.command(epilog=examples("logs 12345 --follow"))
@@ -204,15 +258,19 @@ def logs(
     lines: Annotated[int, typer.Option("-n", "--lines", min=1, help="Lines to show of each task.")] = 40,
 ) -> None:
     """Show the last lines of a job's output."""
+    from hpc_fl.cluster.slurm.commands import active_tasks
     from hpc_fl.cluster.slurm.logs import follow_output, print_output
     from hpc_fl.cluster.slurm.submission import require_last_submitted
 
-    job = _find(target)
+    jobs = _find(target)
     if follow and target is None:
-        require_last_submitted(job, RUNS)
+        require_last_submitted(jobs[-1], RUNS)
     if follow:
-        raise typer.Exit(follow_output(job, lines))
-    print_output(job, lines)
+        # An earlier job of a sweep counts only while it is active.
+        awaited = [*(job for job in jobs[:-1] if active_tasks(job.number)), jobs[-1]]
+        codes = [follow_output(job, lines) for job in awaited]
+        raise typer.Exit(next(filter(None, codes), 0))
+    print_output(jobs, lines)
 
 
 @app.command(epilog=examples("cancel 12345"))
@@ -224,23 +282,33 @@ def cancel(
 ) -> None:
     """Cancel a job, with a checkpoint after the current round.
 
-    A job that has not begun to train, or runs your own script, is cancelled immediately. A cancelled job is
-    not requeued.
+    A job that has not begun to train, or whose script does not call hpc_fl.train, is cancelled immediately. A
+    cancelled job is not requeued.
     """
+    from hpc_fl.cluster.slurm.commands import active_tasks
+
+    jobs = _find(target)
+    for job in [job for job in jobs if active_tasks(job.number)] or jobs[-1:]:
+        _cancel(job, now=now)
+
+
+def _cancel(job: BatchJob, *, now: bool) -> None:
     from hpc_fl.cluster.slurm.commands import cancel_job
     from hpc_fl.cluster.slurm.status import is_training
     from hpc_fl.cluster.slurm.submission import Submission
     from hpc_fl.engine.rundir import RunDir
 
-    job = _find(target)
     runs = job.runs()
     finishes_round = cancel_job(job.number, now=now, trains=partial(is_training, runs))
     typer.echo(f"job {job.number} {'stops after its round' if finishes_round else 'is cancelled'}")
 
     # A job of hpc-fl submit has a known script. Of the user's own sbatch job, only the runs are known.
+    if isinstance(job, Submission) and job.tasks_of(job.job):  # A later job may replace the sweep's script.
+        folder = job.folder if job.task is None else runs.get(job.number, job.folder)
+        typer.echo(f"to resume later: hpc-fl submit --run-dir {shlex.quote(str(_short(folder)))} --resume")
+        return
     if isinstance(job, Submission):
-        task = f"--array={job.task} " if job.task else ""
-        typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(job.script)))}")
+        typer.echo(f"to resume later: sbatch {shlex.quote(str(_short(job.script)))}")
         return
     for number, folder in runs.items():
         if RunDir(folder).holds_run():

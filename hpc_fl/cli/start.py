@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 RANKS = "Start this many ranks. Omit it under mpirun, srun or torchrun, or to train in one process."
 RUN_DIR = "The run's folder (default: runs/NAME-DATE-TIME)."
 RESUME = (
-    "Resume from the newest checkpoint in --run-dir, or of the last trained run with the configured name."
+    "Resume from the newest checkpoint in --run-dir, or of the last trained run with the configured name. "
+    "In a sweep's folder, resume all its runs."
 )
 DRY_RUN = "Print the resolved configuration and the launch command, and exit."
 ELASTIC = "Continue with the others when a rank or a host is lost. The same as elastic.enabled=true."
@@ -94,8 +95,8 @@ def train(
         raise typer.Exit(_train_here(request))
     reject({"--spare": spare}, "needs --join; to start a job with spares, use --spares")
 
-    if array is not None:
-        reject({"--policy": policy, "--no-ulfm": no_ulfm}, "cannot be combined with --array; remove it")
+    if array is not None or (resume and _holds_sweep(run_dir)):
+        reject({"--policy": policy, "--no-ulfm": no_ulfm}, "cannot be combined with a sweep; remove it")
         words = with_elastic(words) if elastic else words
         raise typer.Exit(_sweep(array, words, layout, run_dir, resume=resume, dry_run=dry_run))
 
@@ -147,25 +148,43 @@ class _Request:
         return EXIT_OK
 
 
+def _holds_sweep(folder: Path | None) -> bool:
+    from hpc_fl.cluster.slurm.sweep_folder import is_sweep
+
+    return folder is not None and is_sweep(folder)
+
+
 def _sweep(
-    array: str, settings: list[str], layout: Layout, folder: Path | None, *, resume: bool, dry_run: bool
+    array: str | None,
+    settings: list[str],
+    layout: Layout,
+    folder: Path | None,
+    *,
+    resume: bool,
+    dry_run: bool,
 ) -> int:
-    from hpc_fl.cli.sweep import load_runs, run_sweep, warn_of_idle_codecs
+    """Train the missing runs of ``array``, or else all runs in ``folder``, and return the exit code."""
+    from hpc_fl.cli.sweep import load_runs, run_sweep, stored_ranks, warn_of_idle_codecs
     from hpc_fl.cluster.slurm.sweep import read_sweep
     from hpc_fl.comm.launchers import started_by
 
     if (launcher := started_by()) is not None:
+        subject = f"--run-dir: {folder} holds a sweep, but" if array is None else "--array:"
         raise ConfigError(
-            f"--array: {launcher} started this process; start hpc-fl alone, with -n for the ranks"
+            f"{subject} {launcher} started this process; start hpc-fl alone, with -n for the ranks"
         )
-    sweep = read_sweep(array)
+    sweep = None if array is None else read_sweep(array)
     runs = load_runs(sweep, settings, folder, resume=resume)
+    # What a codec compresses depends on the ranks, so a sweep that is only resumed keeps their number.
+    if sweep is None and folder and not layout.words() and (ranks := stored_ranks(runs, folder)) > 1:
+        layout = replace(layout, ranks=ranks)
     if layout.ranks == 1 or not layout.words():
-        warn_of_idle_codecs(runs, "-n 2")
+        warn_of_idle_codecs([run.config for run in runs if run.is_missing], "-n 2")
     if dry_run:
-        typer.echo("\n".join(runs))
+        typer.echo("\n".join(run.name for run in runs if run.is_missing))
         return EXIT_OK
-    return run_sweep(runs, folder, layout.words(), sweep.at_once or 1, layout.ranks or 1)
+    at_once = sweep.at_once if sweep else None
+    return run_sweep(runs, folder, layout.words(), at_once or 1, layout.ranks or 1)
 
 
 def _joiner_config(settings: list[str], run: Path) -> Config:

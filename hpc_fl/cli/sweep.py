@@ -16,58 +16,53 @@ from typing import Final
 
 import typer
 
-from hpc_fl.cli.app import load, split_settings, warn_of_settings
+from hpc_fl.cli.app import split_settings, warn_of_settings
 from hpc_fl.cluster.slurm.script import SETTINGS
-from hpc_fl.cluster.slurm.status import progress_of
-from hpc_fl.cluster.slurm.submit import check_run
+from hpc_fl.cluster.slurm.status import describe_warnings, progress_of
 from hpc_fl.cluster.slurm.sweep import Sweep
+from hpc_fl.cluster.slurm.sweep_folder import SweepRun, describe_skipped, plan_sweep
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
 from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
 from hpc_fl.comm.launch.python import module_command
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
-from hpc_fl.config.load import dump_settings
 from hpc_fl.core.outputs import replace_durably
-from hpc_fl.engine.resumed_config import settings_for_job
+from hpc_fl.engine.report.warned import warnings_of
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
 _LOG: Final = "train.log"
-_DONE: Final = "done"
-"""A file in a run's folder that exists once the run has finished with its submitted settings."""
 _PROGRESS_SECONDS: Final = 15.0
 
 
 def load_runs(
-    sweep: Sweep, settings: Sequence[str], folder: Path | None, *, resume: bool
-) -> dict[str, Config]:
-    """Return each run's configuration by the name of its folder. Raises ConfigError for a bad one."""
-    if resume and folder is None:
-        raise ConfigError("--resume: give the sweep's folder with --run-dir")
-
-    runs = {}
-    has_file = split_settings(list(settings))[0] is not None
-    for task in sweep.tasks:
-        # Without a configuration file, a resumed run starts from the settings in its folder.
-        stored = [str(folder / task.name / SETTINGS)] if folder and resume and not has_file else []
-        if stored and not Path(stored[0]).exists():
-            raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
-        runs[task.name] = load([*stored, *settings, *task.settings])
-
-    warn_of_settings(*runs.values())
-    if folder is not None:
-        for name, config in runs.items():
-            check_run(RunDir(folder / name), config, resume)
+    sweep: Sweep | None, settings: Sequence[str], folder: Path | None, *, resume: bool
+) -> list[SweepRun]:
+    """Return the runs that :func:`plan_sweep` finds, and print the warnings about their settings."""
+    runs = plan_sweep(sweep, *split_settings(list(settings)), folder, resume=resume)
+    warn_of_settings(*(run.config for run in runs if run.is_missing))
     return runs
 
 
-def warn_of_idle_codecs(runs: Mapping[str, Config], more_ranks: str) -> None:
+def stored_ranks(runs: Sequence[SweepRun], folder: Path) -> int:
+    """Return the number of ranks on which the runs have last trained. Raises ConfigError if they differ."""
+    counts = set()
+    for run in runs:
+        if run.is_missing and (stored := RunDir(folder / run.name)).versions.exists():
+            facts = stored.facts()
+            counts.add([facts, *facts.get("resumed", [])][-1].get("ranks", 1))
+    if len(counts) > 1:
+        raise ConfigError(f"-n: the runs in {folder} have trained on {sorted(counts)} ranks; give the number")
+    return int(counts.pop()) if counts else 1
+
+
+def warn_of_idle_codecs(configs: Sequence[Config], more_ranks: str) -> None:
     """Warn of the runs that are dense on one rank. ``more_ranks`` is the option that starts two."""
-    if not any(config.exchange.compresses for config in runs.values()):
+    if not any(config.exchange.compresses for config in configs):
         return
     from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle  # This loads torch.
 
-    idle_codecs = (config.exchange.codec for config in runs.values() if codec_is_idle(config, 1))
+    idle_codecs = (config.exchange.codec for config in configs if codec_is_idle(config, 1))
     if idle := dict.fromkeys(map(short_name, idle_codecs)):
         typer.echo(
             f"warning: one rank sends nothing, so an allreduce with {' or '.join(idle)} repeats the dense "
@@ -77,7 +72,7 @@ def warn_of_idle_codecs(runs: Mapping[str, Config], more_ranks: str) -> None:
 
 
 def run_sweep(
-    runs: Mapping[str, Config], folder: Path | None, options: Sequence[str], at_once: int, ranks: int
+    runs: Sequence[SweepRun], folder: Path | None, options: Sequence[str], at_once: int, ranks: int
 ) -> int:
     """Train the runs that have not finished, and return the exit code. Call this from the main thread.
 
@@ -88,9 +83,10 @@ def run_sweep(
         at_once: The number of runs at a time, which share the cores.
         ranks: The number of ranks of a run.
     """
-    folder = folder or new_folder(next(iter(runs.values()))).path
-    waiting = deque(folder / name for name, config in runs.items() if _submit(folder / name, config))
-    typer.echo(f"{len(runs)} runs in {folder}, of which {len(runs) - len(waiting)} are done")
+    folder = folder or new_folder(runs[0].config).path
+    waiting = deque(_submit(folder / run.name, run.settings) for run in runs if run.is_missing)
+    unfinished = set(waiting)
+    typer.echo(f"{len(runs)} runs in {folder}, of which {describe_skipped(runs)}")
     threads = {"OMP_NUM_THREADS": str(max(1, available_cores() // (at_once * ranks)))} if at_once > 1 else {}
 
     running: dict[Path, subprocess.Popen[bytes]] = {}
@@ -120,29 +116,29 @@ def run_sweep(
                 if process.returncode is not None:
                     del running[run]
                     failed_runs += state.startswith("failed")
+                if process.returncode == EXIT_OK:
+                    unfinished.remove(run)
                 if progress_is_due or run not in running:
                     ended_runs = len(runs) - len(waiting) - len(running)
                     _show(f"[{ended_runs}/{len(runs)}]", run, state)
 
-    if all((folder / name / _DONE).exists() for name in runs):
+    for line in describe_warnings(folder / run.name for run in runs):
+        typer.echo(line, err=True)
+    if not unfinished:
         typer.echo(f"to see the results: hpc-fl compare {folder}")
         return EXIT_OK
     typer.echo(f"to continue, repeat the command with --run-dir {folder} --resume")
     return EXIT_FAILURE if failed_runs else EXIT_RESUME
 
 
-def _submit(run: Path, config: Config) -> bool:
-    """Write a run's settings, and return whether the run has work left."""
-    file = run / SETTINGS
-    text = settings_for_job(RunDir(run), config)
+def _submit(run: Path, settings: str) -> Path:
+    """Write a run's settings into its folder, and return the folder."""
     try:
         run.mkdir(parents=True, exist_ok=True)
-        if not file.exists() or file.read_text() not in (text, dump_settings(config)):
-            (run / _DONE).unlink(missing_ok=True)
-            replace_durably(file, text.encode())
+        replace_durably(run / SETTINGS, settings.encode())
     except OSError as error:
         raise HpcFlError(f"{run}: cannot be written ({error.strerror}); choose another --run-dir") from error
-    return not (run / _DONE).exists()
+    return run
 
 
 def _start(run: Path, options: Sequence[str], defaults: Mapping[str, str]) -> subprocess.Popen[bytes]:
@@ -159,11 +155,10 @@ def _start(run: Path, options: Sequence[str], defaults: Mapping[str, str]) -> su
 
 
 def _state(run: Path, code: int | None, *, signalled: bool) -> str:
-    """Describe a run by its exit code, and mark it as done if it is."""
+    """Describe a run by its exit code."""
     if code is None:
         return "running"
     if code == EXIT_OK:
-        (run / _DONE).touch()
         return "done"
     if signalled or code == EXIT_RESUME:
         return "stopped"
@@ -173,4 +168,6 @@ def _state(run: Path, code: int | None, *, signalled: bool) -> str:
 def _show(count: str, run: Path, state: str) -> None:
     with suppress(HpcFlError):  # The run may be rewriting its records.
         state += ", round " + ", ".join(filter(None, progress_of(run)))
+    if warnings_of(run):
+        state += ", has warned"
     typer.echo(f"{count} {run.name}: {state}")

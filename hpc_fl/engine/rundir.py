@@ -49,6 +49,8 @@ NAMED_PARTIES: Final = "named parties"
 """The entry of that fingerprint which shows that the data define the parties."""
 OWN_FOLDERS: Final = "own folders"
 """The key in versions.json which says that each site has kept the folder that it asked for."""
+SWEEP_RUNS: Final = "[0-9]*-*/submitted.yaml"
+"""The pattern of the files that make a folder a sweep's."""
 
 _TIMESTAMP_SUFFIX: Final = re.compile(r"-\d{8}-\d{6}(-\d+)?$")
 """The timestamp suffix that :func:`new_folder` appends to a run's name."""
@@ -118,7 +120,7 @@ class RunDir:
             raise ConfigError(
                 f"--run-dir: {self.path} holds a run; add --resume to continue it, or choose another folder"
             )
-        patterns = [*RUN_FILES, *OTHER_WEIGHTS, *further]
+        patterns = [*RUN_FILES, *OTHER_WEIGHTS, SWEEP_RUNS, *further]
         if config.mode is Mode.VERTICAL:
             patterns.append("scores.csv")
         taken = {str(path.relative_to(self.path)) for pattern in patterns for path in self.path.glob(pattern)}

@@ -487,6 +487,34 @@ def test_a_sweep_has_a_run_for_each_combination(desk: Desk) -> None:
         kept = (job.run / f"{number}-seed-{seed}" / "config.yaml").read_text()
         assert f"\nseed: {seed}\n" in kept
     assert desk.hpc_fl("status").stdout.count("1 of 1") == 2
+    further = desk.submit("--resume", f"--run-dir={job.run}", "--array=seed=4,5")
+    job.cluster.wait(f"{further.number}_0", "COMPLETED", within=LIMIT)
+    assert (job.run / "2-seed-5" / "model.safetensors").exists()
+    assert desk.hpc_fl("status", str(job.run)).stdout.count("1 of 1") == 3
+
+
+def test_a_submitted_script_without_options_resumes_after_a_requeue(desk: Desk) -> None:
+    (desk.folder / "mine.py").write_text(
+        "import sys, hpc_fl\nhpc_fl.train(hpc_fl.load_config(None, sys.argv[1:]))\n"
+    )
+    job = desk.submit("--ntasks-per-node=2", "--time=10", "mine.py", *SLOW, f"rounds={ROUNDS}")
+    job.reach(1)
+    desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)
+    job.requeued()
+    (desk.folder / "hurry").touch()
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert job.rounds() == list(range(1, ROUNDS + 1))
+    assert f"{ROUNDS} of {ROUNDS}" in desk.hpc_fl("status", job.number).stdout
+
+
+def test_a_job_that_an_arrays_task_submits_with_sbatch_has_its_own_id(desk: Desk) -> None:
+    (desk.folder / "job.sh").write_text(
+        '#!/bin/bash\nsource hpc_fl/cluster/slurm/requeue.sh\necho "$job_id $SLURM_JOB_ID" >ids\n'
+    )
+    job = desk.sbatch("--array=3", "--wrap=sbatch job.sh")
+    ids = desk.folder / "ids"
+    job.until(lambda: ids.exists() and ids.stat().st_size > 0, "the second job has not run")
+    assert len(set(ids.read_text().split())) == 1
 
 
 def test_a_task_that_waits_is_cancelled_alone(desk: Desk) -> None:
@@ -724,6 +752,7 @@ def _rank_of(job: Job, rank: str) -> int:
 
 
 def test_the_scaling_job_draws_its_measurements_against_the_prediction(desk: Desk) -> None:
+    (desk.folder / "hpc_fl").unlink()  # It needs no checkout.
     options = "--nodes=2", "--ntasks-per-node=1", "params=2000", "codec=onebit", "topology=ring", "rounds=2"
     job = desk.template("scaling.sbatch", *options)
     assert job.ended() == ("COMPLETED", "0:0"), job.output

@@ -31,7 +31,7 @@ def test_a_sweep_continues_after_a_signal_and_after_a_failed_run(tmp_path):
     process.terminate()
     code, output = jobs.finish(process)
     assert (code, output.count(": done"), output.count(": stopped")) == (75, 1, 1), output
-    assert jobs.run(command, tmp_path)[0] == 2, "only --resume may use the folder again"
+    assert jobs.run([*command, "rounds=21"], tmp_path)[0] == 2, "only --resume may change a run"
     (tmp_path / "slow").rename(tmp_path / "broken")
     code, output = jobs.run([*command[:-1], f"{command[-1]} %2", "--resume"], tmp_path)
     assert (code, output.count(": done"), output.count(": failed")) == (1, 1, 1), output
@@ -40,6 +40,13 @@ def test_a_sweep_continues_after_a_signal_and_after_a_failed_run(tmp_path):
     assert (code, output.count(": done")) == (0, 1), output
     rounds = [[one["round"] for one in read_jsonl(path)] for path in tmp_path.glob("sweep/*/metrics.jsonl")]
     assert rounds == [[*range(1, 21)]] * 3
+
+
+def test_a_resumed_sweep_trains_further_on_as_many_ranks(tmp_path):
+    assert jobs.run([*TRAIN, "rounds=1", "-n", "2", "--array", "seed=1"], tmp_path)[0] == 0
+    code, output = jobs.run([*TRAIN[:4], "--run-dir", "sweep", "--resume", "rounds=2"], tmp_path)
+    assert (code, "2 of 2" in output) == (0, True), output
+    assert (tmp_path / "sweep/0-seed-1/train.log").read_text().count("5 parties on 2 ranks") == 2
 
 
 def test_a_bad_value_stops_the_sweep_before_its_first_run(tmp_path):

@@ -4,13 +4,30 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from typing import Any, Final
 
 from hpc_fl.cluster.slurm.commands import NodeGroup, parse_time_limit
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
 from hpc_fl.errors import ConfigError
+
+Options = Mapping[str, bool | int | str]
+"""Long options of sbatch. True stands for an option without a value, and False switches one off."""
+
+_GPU_OPTIONS: Final = frozenset(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"))
+_ALTERNATIVES: Final = (
+    _GPU_OPTIONS,
+    {"mem", "mem-per-cpu", "mem-per-gpu"},
+    {"cpus-per-task", "cpus-per-gpu"},
+    {"exclusive", "oversubscribe"},
+    {"requeue", "no-requeue"},
+    {"core-spec", "thread-spec"},
+    {"hint", "ntasks-per-core"},
+    {"hint", "threads-per-core"},
+    {"hint", "extra-node-info"},
+)
+"""Options that ask for the same thing in different ways. Slurm rejects most of them together."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +102,7 @@ class AllocationRequest:
 
 
 def resolve_request(
-    site: ClusterDefaults, given: Iterable[tuple[str, bool | int | str | None]]
+    site: ClusterDefaults, given: Iterable[tuple[str, bool | int | str | None]], kept: Options | None = None
 ) -> tuple[AllocationRequest, ClusterDefaults]:
     """Merge command-line sbatch options into the cluster's defaults, and extract the resource request.
 
@@ -93,6 +110,7 @@ def resolve_request(
         site: The cluster's defaults.
         given: (long option, value) pairs, which override the defaults. The last of a name wins, and a value
             of None is ignored.
+        kept: The options of the job that is resumed. They override the defaults, and yield to ``given``.
 
     Returns:
         The request, and a copy of `site` whose `sbatch` holds the remaining options.
@@ -100,8 +118,8 @@ def resolve_request(
     Raises:
         ConfigError: If ``ntasks`` is given, or a count is not a whole number.
     """
-    options = {"partition": site.partition or False, **site.sbatch}
-    options |= {key: value for key, value in given if value is not None}
+    options = _overridden({"partition": site.partition or False, **site.sbatch}, kept or {})
+    options = _overridden(options, {key: value for key, value in given if value is not None})
     if "ntasks" in options:
         raise ConfigError("ntasks: ranks are requested per node; give nodes and ntasks-per-node instead")
     # A type of GPU, as in a100:4, goes to sbatch as it is.
@@ -118,3 +136,20 @@ def resolve_request(
             raise ConfigError(f"{key}: got {value!r}, expected a whole number{with_type}")
         resources[field.name] = int(value) if isinstance(field.default, int) else str(value)
     return AllocationRequest(**resources), site.model_copy(update={"sbatch": options | typed_gpus})
+
+
+def _overridden(earlier: Options, later: Options) -> dict[str, bool | int | str]:
+    """Merge options. A later one also replaces the earlier ones that are alternatives to it."""
+    asked = {key for key, value in later.items() if value is not False}
+    if any(map(_is_gpu, str(later.get("gres")).split(","))):
+        asked |= _GPU_OPTIONS
+    replaced = {key for group in _ALTERNATIVES if group & asked for key in group}
+    options = {key: value for key, value in earlier.items() if key not in replaced}
+    if asked & _GPU_OPTIONS and (resources := options.get("gres")):
+        options["gres"] = ",".join(name for name in str(resources).split(",") if not _is_gpu(name)) or False
+    return options | dict(later)
+
+
+def _is_gpu(resource: str) -> bool:
+    """Return whether an entry of ``--gres``, such as gpu:a100:4, asks for GPUs."""
+    return resource.partition(":")[0] == "gpu"

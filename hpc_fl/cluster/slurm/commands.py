@@ -1,6 +1,7 @@
 """Wrappers of Slurm's commands (sinfo, squeue, scontrol, sacct, sbatch and scancel)."""
 
 import math
+import os
 import re
 import shutil
 import subprocess
@@ -24,6 +25,8 @@ _FINAL_STATES: Final = frozenset(
 _SIGNALLABLE_STATES: Final = ("RUNNING", "SIGNALING", "RESIZING")
 _SUSPENDED_STATES: Final = ("SUSPENDED", "STOPPED")
 _NO_LIMIT: Final = ("INFINITE", "UNLIMITED", "-1")
+_OF_THIS_JOB: Final = ("SLURM_ARRAY_", "SLURM_RESTART_COUNT", "SLURM_MEM_PER_")
+"""Variables that Slurm sets only for some jobs, so that a job would keep those of the job that submits it."""
 _MESSAGE_PREFIX: Final = re.compile(r"^\w+: (error: |fatal: )?")
 
 
@@ -84,10 +87,12 @@ def run_slurm_command(*command: str, text: str | None = None) -> subprocess.Comp
             f"no Slurm on this machine ({command[0]} is not on PATH): submit from a login node of the "
             "cluster; `hpc-fl submit --dry-run` shows the script, `hpc-fl train -n` runs here"
         )
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(_OF_THIS_JOB)}
     try:
         return subprocess.run(
-            command, input=text or "", capture_output=True, text=True, check=False, timeout=_TIME_LIMIT
-        )
+            command, input=text or "", env=environment, capture_output=True, text=True, check=False,
+            timeout=_TIME_LIMIT,
+        )  # fmt: skip
     except subprocess.TimeoutExpired as error:
         raise HpcFlError(
             f"{command[0]} did not answer within {_TIME_LIMIT:g} s: try again when Slurm's controller is back"

@@ -5,18 +5,21 @@
 # Sourced as the last line of slurm/*.sbatch and of the scripts that `hpc-fl submit` writes, with the arguments of
 # `hpc-fl train`. The caller may set these variables first (defaults on the right):
 #   run_dir    the run's folder; the same at each start of the job       runs/job-JOBID, or what --run-dir says
-#   python     array: the command of a Python that has hpc_fl            .venv/bin/python
+#   python     array: the command of a Python that has hpc_fl            the active environment's, or ./.venv's
 #   launcher   array: the command that starts a process for each task    mpirun, or srun if there is none
 #   doctor     if set, the job runs `hpc-fl doctor --cluster` instead of training
+#   scaling    if set, the job runs `hpc-fl bench scaling case=sweep` with the arguments
 #   own_ranks  if set, the arguments are another hpc-fl command, which starts its ranks itself and is not resumed
+#   passes     which of its own options the job adds to the arguments    "--run-dir --resume"
 # If the first argument is a .py file, the job runs that script in place of `hpc-fl train`. The script gets
-# --run-dir DIR, and --resume from its second start on, and passes both to hpc_fl.train.
+# --run-dir DIR, and --resume from its second start on. Without them, hpc_fl.train finds both in the job's notes.
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 # Slurm 23.02.3 and 23.02.4 do not derive SLURM_NTASKS from --ntasks-per-node.
 [[ -v SLURM_NTASKS || ! -v SLURM_NTASKS_PER_NODE ]] || export SLURM_NTASKS=$((SLURM_NNODES * SLURM_NTASKS_PER_NODE))
 
-source "$(dirname -- "${BASH_SOURCE[0]}")/requeue.sh"
+declare -F end_job >/dev/null || source "$(dirname -- "${BASH_SOURCE[0]}")/requeue.sh"
+unset HPC_FL_JOB_NOTES # These would be the notes of a job that has submitted this one.
 
 readonly KILLED_BY_USR1=138
 # The seconds before the time limit at which a round that is still running is given up. Past the limit, Slurm
@@ -26,15 +29,15 @@ readonly LAST_MOMENT=10
 # Slurm's default KillWait.
 readonly CANCEL_WAIT=30
 
-[[ -v python ]] || python=("$PWD/.venv/bin/python")
+[[ -v python ]] || python=("$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" command -v python3 || echo python3)")
 # Without -P, a checkout in the working directory would hide the installed package, such as a container's.
 hpc_fl=("${python[@]}" -P -m hpc_fl)
 train=("${hpc_fl[@]}" train)
 is_script=''
 [[ "${1:-}" != *.py ]] || is_script=yes
-[[ ! -v own_ranks ]] || launcher=(env)
+[[ ! -v own_ranks && ! -v scaling ]] || launcher=(env)
 for argument in "$@"; do
-    if [[ "$argument" == --elastic && ! -v launcher ]]; then
+    if [[ "$argument" == --elastic && ! -v launcher && -z "$is_script" ]]; then
         launcher=(env)
         set -- --elastic-backend store "$@"
     fi
@@ -72,7 +75,7 @@ if [[ "${launcher[0]##*/}" == mpi* && -v SLURM_GPUS_PER_TASK && -v SLURM_GPUS_ON
 fi
 for program in "${python[0]}" "${launcher[0]}"; do
     command -v -- "$program" >/dev/null || {
-        say "no $program on $(hostname): submit from the checkout, after bash scripts/setup.sh there" >&2
+        say "no $program on $(hostname): activate an environment that all nodes see, then submit again" >&2
         exit "$EXIT_CONFIG"
     }
 done
@@ -146,14 +149,26 @@ launch() {
     wait_for "$relay"
 }
 
+: "${passes=--run-dir --resume}"
 previous=''
-for argument in "$@"; do
-    [[ "$argument" != --run-dir=* ]] || run_dir="${argument#*=}"
-    [[ "$previous" != --run-dir ]] || run_dir="$argument"
-    previous="$argument"
-done
+if [[ "$passes" == *--run-dir* ]]; then
+    for argument in "$@"; do
+        [[ "$argument" != --run-dir=* ]] || run_dir="${argument#*=}"
+        [[ "$previous" != --run-dir ]] || run_dir="$argument"
+        previous="$argument"
+    done
+fi
+if [[ -v scaling ]]; then
+    : "${run_dir:=runs/scaling-$SLURM_JOB_ID}"
+    machine="$run_dir/machine.yaml"
+    mkdir -p -- "$run_dir"
+    export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
+    trap requeue_script USR1
+    [[ -s "$machine" ]] || "${hpc_fl[@]}" probe -n "$SLURM_NTASKS" --output "$machine"
+    set -- bench scaling case=sweep "machine=$machine" "csv=$run_dir/scaling.csv" "$@"
+fi
 : "${run_dir:=runs/job-$SLURM_JOB_ID}"
-if [[ -v doctor || -v own_ranks ]]; then
+if [[ -v doctor || -v own_ranks || -v scaling ]]; then
     [[ ! -v doctor ]] || set -- doctor --cluster --json "$run_dir/doctor.json"
     trap 'note_term; signal_ranks TERM' TERM
     trap requeue_script USR1
@@ -186,7 +201,7 @@ saved_round() { printf '%s\n' "$1"/checkpoints/* | sed -n 's/.*round-\([0-9]*\)$
 total() { each_run "$1" | awk '{ sum += $1 } END { print sum + 0 }'; }
 writes_before="$(each_run write_times)" rounds_before="$(total last_round)" saved_before="$(total saved_round)"
 has_written() { [[ "$(each_run write_times)" != "$writes_before" ]]; }
-[[ -z "$writes_before" ]] || set -- "$@" --resume
+resumes="$writes_before"
 
 # mpirun and srun forward SIGUSR1 to the ranks on all nodes, which finish the round and write a checkpoint.
 ask_to_stop() {
@@ -266,8 +281,12 @@ trap rank_crashed URG
 run() {
     code=$EXIT_RESUME
     [[ -z "$early" ]] || return 0
+    [[ -z "$resumes" || "$passes" != *--resume* ]] || set -- "$@" --resume
+    [[ "$passes" != *--run-dir* ]] || set -- "$@" --run-dir "$run_dir"
+    # All ranks must agree on the runs that earlier starts have begun, while they add notes of their own.
+    [[ ! -d "$notes" ]] || cat -- "$notes"/begun-* >"$notes/resumable" 2>/dev/null || true
     # The ranks start no round that would outlast the job. Slurm sets this variable only since 23.02.
-    SLURM_JOB_END_TIME="$(end_time)" launch "${train[@]}" "$@" --run-dir "$run_dir"
+    SLURM_JOB_END_TIME="$(end_time)" launch "${train[@]}" "$@"
 
     local last_event
     last_event="$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null || true)"
@@ -325,7 +344,8 @@ run "$@"
 # Without --no-kill Slurm ends the job a little later, and requeues it.
 while ((code != 0 && code != EXIT_CONFIG && code != EXIT_RESUME)) && [[ -z "$cancelled" ]] &&
     ! preempted && lost_nodes; do
-    run "$@" --resume
+    resumes=yes
+    run "$@"
 done
 
 kill "${watches[@]}" 2>/dev/null || true

@@ -42,12 +42,11 @@ class _Tail:
                 sys.stdout.buffer.flush()
 
 
-def print_output(job: BatchJob, lines: int) -> None:
-    """Print the last lines of each of a job's output files. Raises ConfigError if there is none."""
-    if not (outputs := job.outputs()):
-        raise ConfigError(
-            f"job {job.number} has printed nothing yet: hpc-fl logs -f {job.number} waits for it"
-        )
+def print_output(jobs: Sequence[BatchJob], lines: int) -> None:
+    """Print the last lines of each of the jobs' output files. Raises ConfigError if there is none."""
+    if not (outputs := [file for job in jobs for file in job.outputs()]):
+        number = jobs[-1].number
+        raise ConfigError(f"job {number} has printed nothing yet: hpc-fl logs -f {number} waits for it")
     _Tail().print_new(outputs, lines)
 
 

@@ -6,6 +6,11 @@ readonly EXIT_CONFIG=2 EXIT_RESUME=75
 # Slurm does not say who has sent SIGUSR1. With more seconds left than these, it counts as sent by hand.
 readonly EARLIEST_WARNING=1800
 
+# A job that was submitted from an array's task inherits that task's variables.
+if [[ -v SLURM_ARRAY_JOB_ID ]] && record="$(scontrol show job "$SLURM_JOB_ID")" &&
+    [[ "$record" == JobId=* && "$record" != *ArrayJobId=* ]]; then
+    unset "${!SLURM_ARRAY_@}"
+fi
 # In an array, one task's plain job id is also the id of the whole array, so use ARRAY_TASK.
 job_id="$SLURM_JOB_ID"
 [[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"

@@ -12,6 +12,7 @@ from typing import Final
 
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.script import OUTPUT
+from hpc_fl.comm.launch.job_notes import noted_runs
 
 _DEFAULT_OUTPUT: Final = re.compile(rf"{OUTPUT}(\d+(?:_\d+)?)\.out")
 _ANNOUNCEMENT: Final = re.compile(r"hpc-fl job (\S+): the run's folder is (.+)")
@@ -45,7 +46,7 @@ class SbatchJob:
                 folders |= tasks or {job: folder}
         for output in self.outputs():
             folders |= _announced_run(output)
-        return {number: folder for number, folder in folders.items() if self._includes(number)}
+        return {number: latest_run(folder) for number, folder in folders.items() if self._includes(number)}
 
     def exists(self, jobs: Mapping[str, slurm.SlurmJob]) -> bool:
         """Return whether the job is among Slurm's `jobs`, or has left files here."""
@@ -54,6 +55,11 @@ class SbatchJob:
     def _includes(self, number: str) -> bool:
         """Return whether the id ``number`` is this job, or a task of this array."""
         return self.number in (number, number.partition("_")[0])
+
+
+def latest_run(folder: Path) -> Path:
+    """Return the run that a job's script has last trained, or else the job's own ``folder``."""
+    return [folder, *noted_runs(folder)][-1]
 
 
 def submitted_here() -> list[str]:
@@ -66,7 +72,7 @@ def writer_of(folder: Path, runs: Path) -> SbatchJob | None:
     """Return the newest job from the working directory whose results are in `folder`, if there is one."""
     for number in submitted_here():
         for task, run in SbatchJob(number, runs).runs().items():
-            if run.resolve() == folder.resolve():
+            if run.resolve() in (folder.resolve(), latest_run(folder).resolve()):
                 return SbatchJob(task, runs)
     # No job from here names the folder, but a template's folder has the job's id in its name.
     kind, _, number = folder.name.partition("-")

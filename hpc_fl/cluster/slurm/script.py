@@ -1,20 +1,26 @@
-"""Rendering of a job script: #SBATCH directives, the cluster's set-up lines, and the shared job body."""
+"""A job's script: #SBATCH directives, the cluster's set-up lines, and the shared job body.
+
+The script is also the record of the job's options, from which a resumed job takes them.
+"""
 
 import math
+import re
 import shlex
 import sys
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
-from hpc_fl.cluster.slurm.allocation import AllocationRequest
+from hpc_fl.cluster.slurm.allocation import AllocationRequest, Options
 from hpc_fl.cluster.slurm.commands import parse_time_limit
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import EXIT_CONFIG, ConfigError
 
 BODY: Final = Path(__file__).with_name("job.sh")
 SETTINGS: Final = "submitted.yaml"
 """The snapshot of the configuration in the run's folder. The original may change while the job is queued."""
+SCRIPT: Final = "job.sbatch"
 WRITTEN_BY: Final = "# Written by hpc-fl submit."
 JOB_ID_FILE: Final = "job.id"
 """The file of Slurm job ids. A line is appended whenever a job is submitted, starts or ends."""
@@ -22,18 +28,48 @@ OUTPUT: Final = "slurm-"
 """The prefix of the jobs' output files."""
 _NOTICE: Final = 120
 """Seconds before the time limit at which the run is asked to stop, capped at a quarter of the limit."""
+_MODULE_LOAD: Final = re.compile(r"\s*module (?:load|add) ([\w./+@ -]+)")
+_DIRECTIVE: Final = re.compile(r"^#SBATCH\s+(.+)$", re.MULTILINE)
+_SHORT_OPTIONS: Final = {
+    "-A": "account", "-C": "constraint", "-G": "gpus", "-J": "job-name", "-N": "nodes", "-c": "cpus-per-task",
+    "-p": "partition", "-q": "qos", "-t": "time", "-w": "nodelist", "-x": "exclude",
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Work:
+    """What a job runs.
+
+    Attributes:
+        kind: ``hpc-fl train``, the user's script, the scaling sweep or the check of the nodes.
+        arguments: The script with its arguments, or the arguments of the scaling sweep.
+        tasks: For a sweep, the name of the run's folder for each task of the array.
+        at_once: The most tasks that run at the same time.
+        elastic: Whether the job continues when it loses a node. It then uses no launcher.
+        spares: The number of an elastic job's tasks that wait as spares.
+    """
+
+    kind: Literal["train", "script", "scaling", "doctor"] = "train"
+    arguments: tuple[str, ...] = ()
+    tasks: tuple[str, ...] = ()
+    at_once: int | None = None
+    elastic: bool = False
+    spares: int = 0
+
+
+TRAINING: Final = Work()
+
+
+@dataclass(frozen=True)
+class StoredJob:
+    """The sbatch options that the user has chosen for an earlier job, and its work without the tasks."""
+
+    options: Options = field(default_factory=dict)
+    work: Work = TRAINING
 
 
 def render(
-    request: AllocationRequest,
-    site: ClusterDefaults,
-    name: str,
-    folder: Path,
-    array: str | None = None,
-    *,
-    elastic: bool = False,
-    spares: int = 0,
-    doctor: bool = False,
+    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, work: Work = TRAINING
 ) -> str:
     """Return the text of the sbatch script.
 
@@ -41,23 +77,15 @@ def render(
         request: The resources to request.
         site: The cluster's defaults.
         name: The job's name.
-        folder: The absolute path of the run, or of a sweep with one ``TASK-...`` folder per run.
-        array: The value of ``--array`` for a sweep.
-        elastic: Whether the job continues when it loses a node. It then uses no launcher.
-        spares: The number of an elastic job's tasks that wait as spares.
-        doctor: Whether the job checks its nodes instead of training.
+        folder: The absolute path of the run or the sweep.
+        work: What the job runs.
 
     Raises:
         ConfigError: If an option's value does not fit on one line.
     """
     quoted_folder = shlex.quote(str(folder))
-    # A bash array makes the glob expand, and $run_dir is its first element.
-    run_dir = quoted_folder if array is None else f'({quoted_folder}/"$SLURM_ARRAY_TASK_ID"-*)'
-    options = {"no-kill": elastic, **_options(request, site, name, folder, array)}
-    if doctor:  # A check has no round to finish, and nothing to resume.
-        options |= {"signal": None, "requeue": None}
-    arguments = (" --elastic" if elastic else "") + (f" --spares {spares}" if spares else "")
-
+    options = _options(request, site, name, folder, work)
+    number = "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}" if work.tasks else "$SLURM_JOB_ID"
     lines = [
         "#!/bin/bash",
         f"{WRITTEN_BY} `sbatch` this file again, from the same folder, to resume the run.",
@@ -65,37 +93,152 @@ def render(
         "",
         # The site's prolog and launcher may read this, and Slurm 23.02.3 and 23.02.4 do not set it.
         'export SLURM_NTASKS="${SLURM_NTASKS:-$((SLURM_NNODES * SLURM_NTASKS_PER_NODE))}"',
-        *(f"module load {shlex.quote(module)}" for module in site.modules),
-        *site.prolog,
+        *_set_up(site),
         # The job appends its id to the folder's list when it starts and when it ends.
-        f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{quoted_folder}/{JOB_ID_FILE}; }}',
+        f'note() {{ echo "{number}" >>{quoted_folder}/{JOB_ID_FILE}; }}',
         "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
-        # From here on: the variables that job.sh reads.
-        f"run_dir={run_dir}",
-        f"python=({site.python or shlex.quote(sys.executable)})",
     ]
-    if site.launcher and not elastic:
+
+    # From here on: the variables that job.sh reads.
+    if work.tasks:
+        lines.append(f"tasks=({shlex.join(work.tasks)})")
+        lines.append(f'run_dir={quoted_folder}/"${{tasks[SLURM_ARRAY_TASK_ID]:?this job has no such task}}"')
+    else:
+        lines.append('unset "${!SLURM_ARRAY_@}"  # of a job that has submitted this one')
+        lines.append(f"run_dir={quoted_folder}")
+    lines.append(f"python=({site.python or shlex.quote(sys.executable)})")
+    if site.launcher and not work.elastic:
         lines.append(f"launcher=({site.launcher})")
-    if doctor:
-        lines.append("doctor=yes")
-    lines.append(f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"{arguments}')
+    if work.kind in ("doctor", "scaling"):
+        lines.append(f"{work.kind}=yes")
+    if work.kind == "script":
+        lines.append(f"passes={shlex.quote(' '.join(job_options_of(*work.arguments)))}")
+
+    arguments = f'"$run_dir/{SETTINGS}"' if work.kind == "train" else shlex.join(work.arguments)
+    if work.elastic:
+        arguments += " --elastic"
+    if work.spares:
+        arguments += f" --spares {work.spares}"
+    lines.append(f"source {shlex.quote(str(BODY))} {arguments}")
     return "\n".join(lines) + "\n"
 
 
+def _set_up(site: ClusterDefaults) -> list[str]:
+    """Return the lines that load the modules and run the prolog. A module that fails ends the job."""
+    lines = [_load_modules([module]) for module in site.modules]
+    for line in site.prolog:
+        load = _MODULE_LOAD.fullmatch(line)
+        lines.append(_load_modules(load[1].split()) if load else line)
+    return lines
+
+
+def _load_modules(modules: list[str]) -> str:
+    # Some versions of Lmod and of Environment Modules report a failure although they have loaded the module.
+    loaded = " && ".join(f'":$LOADEDMODULES:" == *:{shlex.quote(module)}[:/]*' for module in modules)
+    command = f"module load {shlex.join(modules)}"
+    message = shlex.quote(f"hpc-fl: {command} failed, so the job ends; correct slurm.yaml, and submit again")
+    return f"{command} || [[ {loaded} ]] ||\n    {{ echo {message} >&2; exit {EXIT_CONFIG}; }}"
+
+
+def has_option(script: str, option: str) -> bool:
+    """Return whether a script's source has the option's name in quotes, as a parser's definition does."""
+    source = Path(script).read_text(errors="replace")
+    return f'"{option}"' in source or f"'{option}'" in source
+
+
+def job_options_of(script: str, *arguments: str) -> list[str]:
+    """Return those of ``--run-dir`` and ``--resume`` that the job passes to a script."""
+    has_own_folder = any(argument.partition("=")[0] == "--run-dir" for argument in arguments)
+    if has_own_folder or not has_option(script, "--run-dir"):
+        return []
+    return ["--run-dir", "--resume"] if has_option(script, "--resume") else ["--run-dir"]
+
+
+def read_job(folder: Path) -> StoredJob | None:
+    """Return the job whose script any release has written into the folder, or None if there is none.
+
+    Raises:
+        ConfigError: If the script was edited so that its options cannot be read.
+    """
+    file = folder / SCRIPT
+    text = file.read_text(errors="replace") if file.is_file() else ""
+    if WRITTEN_BY not in text:
+        return None
+    head, _, variables = text.partition("\npython=(")
+    variables, _, command = variables.partition("\nsource ")
+    try:
+        options = _read_directives(head)
+        arguments = tuple(shlex.split(command)[1:])
+    except ValueError as error:
+        raise ConfigError(
+            f"{file}: cannot be read ({error}); write each option as #SBATCH --name=value, or remove the file"
+        ) from error
+
+    at_once = str(options.pop("array", "")).partition("%")[2]
+    if "\ndoctor=yes" in variables:
+        work = Work("doctor")
+    elif "\nscaling=yes" in variables:
+        work = Work("scaling", arguments)
+    elif "\npasses=" in variables:
+        work = Work("script", arguments)
+    else:
+        spares = re.search(r" --spares (\d+)", command)
+        work = Work(
+            at_once=int(at_once) if at_once else None,
+            elastic="--elastic" in arguments,
+            spares=int(spares[1]) if spares else 0,
+        )
+
+    # Leave out what render derives from the folder, the time limit and the work.
+    if str(options.get("output")).endswith((f"/{OUTPUT}%j.out", f"/{OUTPUT}%A_%a.out")):
+        del options["output"]
+    if options.get("signal") == _signal(str(options.get("time", "0"))):
+        del options["signal"]
+    if work.elastic:
+        options.pop("no-kill", None)
+    return StoredJob(options, work)
+
+
+def _read_directives(text: str) -> dict[str, bool | int | str]:
+    """Return a script's sbatch options by their long names. Raises ValueError for an unknown short one."""
+    options: dict[str, bool | int | str] = {}
+    key = ""
+    for word in shlex.split("\n".join(_DIRECTIVE.findall(text)), comments=True):
+        if word.startswith("--"):
+            key, sign, value = word[2:].partition("=")
+            options[key] = value if sign else True
+        elif word[:2] in _SHORT_OPTIONS:
+            key = _SHORT_OPTIONS[word[:2]]
+            options[key] = word[2:] or True
+        elif options.get(key) is True and not word.startswith("-"):
+            options[key] = word
+        else:
+            raise ValueError(f"#SBATCH {word}")
+    return options
+
+
+def _signal(time: str) -> str:
+    """Return the value of ``--signal`` for a time limit. The signal is for job.sh, not for the ranks."""
+    time_limit = parse_time_limit(time) or math.inf
+    return f"B:USR1@{int(min(_NOTICE, time_limit / 4))}"
+
+
 def _options(
-    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None
+    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, work: Work
 ) -> Mapping[str, bool | int | str | None]:
     """Return sbatch's long options. The caller omits those whose value is None or False."""
-    time_limit = parse_time_limit(request.time or "0") or math.inf
-    notice = int(min(_NOTICE, time_limit / 4))
+    array = None
+    if work.tasks:  # A sweep is a job array, such as 0-9%4 for ten runs, four at a time.
+        array = f"0-{len(work.tasks) - 1}" + (f"%{work.at_once}" if work.at_once else "")
     # Each array task gets its own output file (%A_%a). A literal percent sign in the path is doubled.
     job_pattern = "%j" if array is None else "%A_%a"
     output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{job_pattern}.out"
-    return {
+    options: dict[str, bool | int | str | None] = {
+        "no-kill": work.elastic,
         "job-name": name,
         "nodes": request.nodes,
         "ntasks-per-node": request.ntasks_per_node,
-        "cpus-per-task": request.cpus_per_task,
+        "cpus-per-task": None if site.sbatch.get("cpus-per-gpu") else request.cpus_per_task,
         "gpus-per-node": request.gpus_per_node or None,
         "time": request.time,
         "partition": request.partition,
@@ -104,10 +247,13 @@ def _options(
         "array": array,
         "output": output,
         "open-mode": "append",  # the output of earlier starts stays
-        "signal": f"B:USR1@{notice}",  # for job.sh, not for the ranks
+        "signal": _signal(request.time or "0"),
         "requeue": not site.sbatch.get("no-requeue"),
         **site.sbatch,
     }
+    if work.kind == "doctor":  # A check has no round to finish, and nothing to resume.
+        options |= {"signal": None, "requeue": None}
+    return options
 
 
 def _directive(key: str, value: bool | int | str | None) -> str:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -13,25 +13,42 @@ from hpc_fl.cluster.slurm.submission import BatchJob, Submission
 from hpc_fl.config.load import read_yaml
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.units import terminal
+from hpc_fl.engine.report.warned import warnings_of
 from hpc_fl.engine.rundir import RunDir
+from hpc_fl.errors import escape_controls, few
 
 _LONGEST_START: Final = 600.0
 """After so many seconds a run counts as training, whatever the clock of its file system says."""
 
 
-def print_progress(batch: BatchJob) -> None:
-    """Print a table with each run's Slurm state, current round and latest accuracy or loss."""
+def print_progress(*batches: BatchJob) -> None:
+    """Print a table with each run's Slurm state, current round and latest score, and a sweep's warnings."""
     from rich.table import Table
+    from rich.text import Text
 
     table = Table(box=None, pad_edge=False)
     for column in ("job", "state", "why", "runs for", "on", "round", "score", "folder"):
         table.add_column(column, overflow="fold")
-    for job, folder in _rows(batch, slurm.jobs()):
-        run_cells = () if folder is None else (*progress_of(folder), folder.name)
+    jobs = slurm.jobs()
+    # A run that several jobs have trained gets the row of the last.
+    rows = {folder or job.number: (job, folder) for batch in batches for job, folder in _rows(batch, jobs)}
+    for job, folder in rows.values():
+        run_cells = () if folder is None else (*progress_of(folder), Text(folder.name))
         table.add_row(
             job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes, *run_cells
         )
     terminal().print(table)
+    for line in describe_warnings(folder for job, folder in rows.values() if folder and job.task):
+        print(line)
+
+
+def describe_warnings(runs: Iterable[Path]) -> list[str]:
+    """Return a line for each warning of a sweep's runs, with the runs that have given it."""
+    warned: dict[str, list[str]] = {}
+    for run in runs:
+        for text in warnings_of(run):
+            warned.setdefault(text, []).append(run.name)
+    return [escape_controls(f"warning in {few(names, 10)}: {text}") for text, names in warned.items()]
 
 
 def _rows(
@@ -40,8 +57,10 @@ def _rows(
     """Yield the job or each of its tasks, with the folder of its results if it has one."""
     runs = batch.runs()
     if isinstance(batch, Submission):
-        for number, folder in (runs or {batch.number: batch.folder}).items():  # The doctor has no runs.
-            yield _current_job(batch, number, folder, jobs), folder
+        task_writers = batch.task_writers(jobs)
+        for number, folder in runs.items():
+            writer = task_writers.get(folder.name) if "_" in number else next(iter(batch.writers(jobs)), None)
+            yield _current_job(replace(batch, job=number, task=None), folder, writer, jobs), folder
         return
     listed = {job.number for job in jobs.values() if batch.number in (job.number, job.submitted_as)}
     # Sorting by length first puts task 12_9 before 12_10.
@@ -84,15 +103,14 @@ def progress_of(folder: Path) -> tuple[str, str]:
 
 
 def _current_job(
-    submission: Submission, number: str, folder: Path, jobs: Mapping[str, slurm.SlurmJob]
+    selected: Submission, folder: Path, writer: slurm.SlurmJob | None, jobs: Mapping[str, slurm.SlurmJob]
 ) -> slurm.SlurmJob:
-    """Return the job with this id or, if another job now writes to its run's folder, that job."""
-    job = jobs.get(number) or _forgotten(number)
-    selected = replace(submission, job=number, task=job.task)
-    if (writers := selected.writers(jobs)) and job not in writers:
-        return writers[0]
+    """Return the selected job or, if that has ended and ``writer`` now writes its run's folder, that job."""
+    job = jobs.get(selected.number) or _forgotten(selected.number)
+    if writer is not None and not (job.number in jobs and job.waits_or_runs):
+        return writer
     # Slurm forgets a task of an array as soon as that is cancelled before its start.
-    if number in jobs or replace(selected, task=None).outputs() or RunDir(folder).holds_run():
+    if job.number in jobs or selected.outputs() or RunDir(folder).holds_run():
         return job
     return replace(job, state="CANCELLED")
 

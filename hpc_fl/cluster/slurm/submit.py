@@ -1,5 +1,6 @@
 """Job submission: validate everything, write the job's files, then call sbatch."""
 
+import json
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,13 +11,13 @@ from typing import Final
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.allocation import AllocationRequest
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
-from hpc_fl.cluster.slurm.script import SETTINGS, WRITTEN_BY, render
-from hpc_fl.cluster.slurm.submission import Submission
+from hpc_fl.cluster.slurm.script import SETTINGS, TRAINING, WRITTEN_BY, Work, render
+from hpc_fl.cluster.slurm.submission import Submission, is_task_list
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
 from hpc_fl.core.outputs import FileSet
 from hpc_fl.core.own_files import require_own
-from hpc_fl.engine.resumed_config import config_for_resume, settings_for_job
+from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import ConfigError, HpcFlError
 
@@ -24,66 +25,47 @@ _OTHER_FOLDER: Final = "or choose another --run-dir"
 
 
 def prepare(
-    runs: Mapping[str, Config],
     request: AllocationRequest,
     site: ClusterDefaults,
+    config: Config,
+    run_dir: Path | None,
+    work: Work = TRAINING,
     *,
-    run_dir: Path | None = None,
-    resume: bool = False,
-    at_once: int | None = None,
     dry_run: bool = False,
-    spares: int = 0,
 ) -> tuple[Submission, str]:
     """Validate a submission and render its script, without writing any file.
 
     Args:
-        runs: Each run's configuration by folder name. A single run has the name "" and no subfolder.
         request: The resources to request.
         site: The cluster's defaults.
+        config: The configuration whose ``name`` and ``runs`` name the job and a new folder.
         run_dir: The submission's folder. By default a new one is created.
-        resume: Whether the folder may already hold a run.
-        at_once: The maximum number of a sweep's runs that execute at the same time.
+        work: What the job runs.
         dry_run: Whether to remove the new folder again, and to tolerate a machine without Slurm.
-        spares: The number of tasks that wait as spares, if the runs are elastic.
 
     Returns:
         The submission and the text of its script.
 
     Raises:
-        ConfigError: If the request does not fit the cluster or the configuration, or the folder is in use.
+        ConfigError: If the request does not fit the cluster, or the script would replace the user's file.
     """
-    _check_elastic(list(runs.values()), request, site, spares)
     if slurm.installed() or not dry_run:
         request.check(slurm.cluster())
 
-    first_config = next(iter(runs.values()))
-    array: str | None = None
-    if "" not in runs:  # A sweep is a job array, such as 0-9%4 for ten runs, four at a time.
-        array = f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
     created = []
     if (folder := run_dir) is None:
-        created = _absent_folders(first_config.runs)
-        folder = new_folder(first_config).path
+        created = _absent_folders(config.runs)
+        folder = new_folder(config).path
         created.append(folder)
     submission = Submission(folder.absolute(), created=tuple(path.absolute() for path in created))
     try:
-        _check_free(submission)
         require_own(submission.script, _is_job_script, _OTHER_FOLDER)
         require_own(
             submission.id_file, lambda content: all(map(bytes.isdigit, content.split())), _OTHER_FOLDER
         )
-        for name, config in runs.items():
-            _check_parties(request, config, spares)
-            check_run(RunDir(folder / name), config, resume)
-        script = render(
-            request,
-            site,
-            first_config.name,
-            submission.folder,
-            array,
-            elastic=first_config.elastic.enabled,
-            spares=spares,
-        )
+        if work.tasks:
+            require_own(submission.tasks_file, lambda text: is_task_list(json.loads(text)), _OTHER_FOLDER)
+        script = render(request, site, config.name, submission.folder, work)
         _check_script(script)
     except HpcFlError:
         _remove_empty(created)
@@ -93,18 +75,13 @@ def prepare(
     return submission, script
 
 
-def prepare_doctor(
-    request: AllocationRequest, site: ClusterDefaults, folder: Path, *, dry_run: bool
-) -> tuple[Submission, str]:
-    """Like :func:`prepare`, for a job that runs ``hpc-fl doctor --cluster`` and reports into ``folder``."""
-    if slurm.installed() or not dry_run:
-        request.check(slurm.cluster())
-    submission = Submission(folder.absolute())
-    if submission.script.exists():
-        raise ConfigError(f"--run-dir: {folder} holds another job's script; choose another folder")
-    script = render(request, site, "doctor", submission.folder, doctor=True)
-    _check_script(script)
-    return submission, script
+def check_configs(
+    configs: Sequence[Config], request: AllocationRequest, site: ClusterDefaults, spares: int
+) -> None:
+    """Raise ConfigError if a run does not fit the job's ranks, before the job waits in the queue."""
+    _check_elastic(configs, request, site, spares)
+    for config in configs:
+        _check_parties(request, config, spares)
 
 
 def _is_job_script(content: bytes) -> bool:
@@ -128,17 +105,19 @@ def _remove_empty(created: Iterable[Path]) -> None:
             folder.rmdir()
 
 
-def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
-    """Write the script and configurations, submit the job with sbatch, and return its job id.
+def submit_job(submission: Submission, script: str, settings: Mapping[str, str]) -> str:
+    """Write the script and the settings, submit the job with sbatch, and return its job id.
+
+    ``settings`` has the text of each run's settings by its folder's name, in the order of the array's tasks.
+    A single run has the name "" and no subfolder.
 
     Raises:
         HpcFlError: If the files cannot be written.
         ConfigError: If Slurm rejects the job. The previous files are then restored.
     """
-    files = {}
-    for name, config in runs.items():
-        run = RunDir(submission.folder / name)
-        files[run.path / SETTINGS] = settings_for_job(run, config)
+    tasks = {str(task): name for task, name in enumerate(settings) if name}
+    earlier_tasks = submission.all_tasks(slurm.jobs()) if tasks else {}
+    files = {submission.folder / name / SETTINGS: text for name, text in settings.items()}
     files[submission.script] = script
     previous_contents = {file: file.read_bytes() for file in files if file.exists()}
     created = {*submission.created, *(folder for file in files for folder in _absent_folders(file.parent))}
@@ -161,6 +140,8 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
         raise ConfigError(f"Slurm would not take this job: {reason}")
 
     number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
+    if tasks:
+        submission.record_tasks(earlier_tasks | {number: tasks})
     with submission.id_file.open("a") as numbers:
         numbers.write(f"{number}\n")
     return number
@@ -175,14 +156,22 @@ def _write_job_files(folder: Path, contents: Mapping[Path, bytes], removed: Iter
             written.write_bytes(content)
 
 
-def _check_free(submission: Submission) -> None:
-    """Raise ConfigError if an active job uses the submission's folder."""
-    if slurm.installed() and (jobs := submission.writers(slurm.jobs())):
-        job = jobs[0]
-        raise ConfigError(
-            f"--run-dir: {submission.folder} is in use by job {job.number} ({job.state}): wait for its end, "
-            f"or end it with hpc-fl cancel {job.number}, or choose another folder"
-        )
+def require_no_job(folder: Path) -> None:
+    """Raise ConfigError if an active job uses the folder, also as one run of a sweep."""
+    jobs = slurm.jobs() if slurm.installed() else {}
+    folder = folder.absolute()
+    if writers := Submission(folder).writers(jobs):
+        raise in_use(folder, writers[0])
+    if task := Submission(folder.parent).task_writers(jobs).get(folder.name):
+        raise in_use(folder, task)
+
+
+def in_use(folder: Path, job: slurm.SlurmJob) -> ConfigError:
+    """Build the error for a folder that an active job uses."""
+    return ConfigError(
+        f"--run-dir: {folder} is in use by job {job.number} ({job.state}): wait for its end, "
+        f"or end it with hpc-fl cancel {job.number}, or choose another folder"
+    )
 
 
 def _check_elastic(

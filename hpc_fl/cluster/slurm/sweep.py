@@ -25,9 +25,9 @@ _EXAMPLE: Final = "expected e.g. 'seed=0..4 exchange.codec=fourbit,onebit %8'"
 
 @dataclass(frozen=True)
 class SweepTask:
-    """One run of a sweep: its folder's name and its ``key.sub=value`` overrides."""
+    """One run of a sweep: its folder's name after the number, and its ``key.sub=value`` overrides."""
 
-    name: str
+    label: str
     settings: tuple[str, ...]
 
 
@@ -37,10 +37,6 @@ class Sweep:
 
     tasks: tuple[SweepTask, ...]
     at_once: int | None = None
-
-
-SINGLE_RUN: Final = Sweep((SweepTask("", ()),))
-"""The trivial sweep: a single run that uses the job's folder directly."""
 
 
 def read_sweep(text: str) -> Sweep:
@@ -62,11 +58,11 @@ def read_sweep(text: str) -> Sweep:
     _require_few_runs(math.prod(map(len, axes.values())))
 
     tasks = []
-    for number, values in enumerate(itertools.product(*axes.values())):
+    for values in itertools.product(*axes.values()):
         pairs = list(zip(axes, values, strict=True))
         name = _UNSAFE_IN_NAME.sub("_", ",".join(f"{key}-{_label(value)}" for key, value in pairs))
         settings = tuple(f"{key}={_setting(value)}" for key, value in pairs)
-        tasks.append(SweepTask(f"{number}-{name}"[:_NAME_LENGTH], settings))
+        tasks.append(SweepTask(name[:_NAME_LENGTH], settings))
     return Sweep(tuple(tasks), int(limits[0]) if limits else None)
 
 

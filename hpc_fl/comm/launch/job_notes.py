@@ -12,6 +12,11 @@ from typing import Final, Literal
 _FOLDER: Final = "HPC_FL_JOB_NOTES"
 
 
+def job_folder() -> Path | None:
+    """Return the folder of the job that has started this script, or None outside of such a job."""
+    return Path(notes).parent if (notes := os.environ.get(_FOLDER)) else None
+
+
 def job_asks_to_stop() -> bool:
     """Return whether the job has already sent SIGUSR1."""
     return _FOLDER in os.environ and Path(os.environ[_FOLDER], "stop").exists()
@@ -19,7 +24,29 @@ def job_asks_to_stop() -> bool:
 
 def note_run(folder: Path) -> None:
     """Name a run whose rounds count as the job's progress. A script may have several."""
-    _write(f"run-{blake2b(bytes(folder), digest_size=8).hexdigest()}", str(folder))
+    _write(f"run-{_digest(folder)}", str(folder))
+
+
+def noted_runs(job: Path) -> list[Path]:
+    """Return the runs of the script whose job has the folder ``job``, with the latest one last."""
+    notes = sorted(job.glob(".job/run-*"), key=lambda note: note.stat().st_mtime_ns)
+    lines = (os.fsdecode(note.read_bytes()).removesuffix("\n") for note in notes)
+    return [Path(line) for line in lines if line]
+
+
+def note_begun(folder: Path) -> None:
+    """Name a run that the job has begun itself, and that its later starts therefore resume."""
+    _write(f"begun-{_digest(folder)}", str(folder))
+
+
+def begun_earlier(folder: Path) -> bool:
+    """Return whether an earlier start of this job has begun the run in ``folder``."""
+    file = Path(os.environ[_FOLDER], "resumable")
+    return file.exists() and bytes(folder) in file.read_bytes().split(b"\n")
+
+
+def _digest(folder: Path) -> str:
+    return blake2b(bytes(folder), digest_size=8).hexdigest()
 
 
 def note_phase(phase: Literal["training", "threaded", "stopped", "returned"]) -> None:

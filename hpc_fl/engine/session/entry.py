@@ -21,6 +21,7 @@ from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.training.function import with_functions_from_python
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.audit import behind_gate, logged
+from hpc_fl.engine.session.batch_job import run_in_job
 from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
@@ -73,7 +74,8 @@ def train(
             or an object with ``update(outputs, targets)`` and ``compute()``, such as those of torchmetrics.
         comm: The ranks, as an mpi4py communicator or a ProcessGroup. The default is all ranks of the
             launcher: mpirun, srun or torchrun.
-        run_dir: The folder for the run's files. The default is a new folder under ``config.runs``.
+        run_dir: The folder for the run's files. The default is a new folder under ``config.runs``, or the
+            job's folder under ``hpc-fl submit``, where the run also resumes by itself.
         resume: Whether to continue from the newest checkpoint in ``run_dir``, if it has one.
         elastic: Whether training continues from the last round when workers are lost. Start the script with
             ``hpc-fl run --elastic``. A worker that was never needed exits with ``SystemExit(0)``, and workers
@@ -115,6 +117,8 @@ def train(
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)
+    all_ranks = comm is None and transport is None and ticket is None
+    run_dir, resume = run_in_job(run_dir, resume=resume, all_ranks=all_ranks)
     request = Request(
         config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate
     )

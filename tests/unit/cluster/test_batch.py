@@ -15,7 +15,7 @@ from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.allocation import AllocationRequest, resolve_request
 from hpc_fl.cluster.slurm.commands import NodeGroup, parse_time_limit
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults, read_cluster_defaults
-from hpc_fl.cluster.slurm.script import BODY, render
+from hpc_fl.cluster.slurm.script import BODY, Work, render
 from hpc_fl.cluster.slurm.status import print_progress
 from hpc_fl.cluster.slurm.submission import find
 from hpc_fl.cluster.slurm.sweep import read_sweep
@@ -32,10 +32,9 @@ def test_a_sweep_has_each_combination_once() -> None:
     assert {(config.seed, config.exchange.codec.name) for config in configs} == {
         (seed, codec) for seed in range(3) for codec in ("topk", "onebit")
     }
-    assert len(configs) == len({task.name for task in sweep.tasks}) == 6
-    assert [task.name.partition("-")[0] for task in sweep.tasks] == [str(n) for n in range(6)]
+    assert len(configs) == len({task.label for task in sweep.tasks}) == 6
     odd = read_sweep("data.path=/a/b,'x=y z'").tasks
-    assert not any(set("/= ") & set(task.name) for task in odd)
+    assert not any(set("/= ") & set(task.label) for task in odd)
     assert sweep.at_once == 4
 
 
@@ -43,7 +42,7 @@ def test_a_sweep_over_numbers_has_them_as_written() -> None:
     tasks = read_sweep("training.optimizer.weight_decay=1e-4,1e-3").tasks
     optimizers = [load_config(None, task.settings).training.optimizer for task in tasks]
     assert [one.options()["weight_decay"] for one in optimizers] == [1e-4, 1e-3]
-    assert tasks[0].name == "0-training.optimizer.weight_decay-1e-4"
+    assert tasks[0].label == "training.optimizer.weight_decay-1e-4"
 
 
 @pytest.mark.parametrize("text", ["", "a", "a=", "a=4..0", "a=0 a=1", "a=0,0", "a='0", "%3", "a=[", "a=1 %0"])
@@ -137,9 +136,9 @@ def test_a_value_cannot_inject_a_script_line(tmp_path: Path) -> None:
 
 def test_the_script_quotes_special_characters_in_folders(tmp_path: Path) -> None:
     folder = tmp_path / "it's $HOME; `x` 100%"
-    for array, run in ((None, folder), ("0-1", folder / "1-seed-1")):
+    for tasks, run in (((), folder), (("0-seed-0", "1-seed-1"), folder / "1-seed-1")):
         run.mkdir(parents=True)
-        script = render(AllocationRequest(), ClusterDefaults(), "x", folder, array).replace(
+        script = render(AllocationRequest(), ClusterDefaults(), "x", folder, Work(tasks=tasks)).replace(
             shlex.quote(str(BODY)), "/dev/stdin"
         )
         done = subprocess.run(
@@ -380,10 +379,11 @@ def test_resume_continues_a_run_or_is_refused(desk: Desk) -> None:
         folder.mkdir(parents=True)
         (folder / "config.yaml").write_text(dump_config(load_config(None, ["name=mine", "seed=0"])))
         (folder / "versions.json").write_text('{"given": []}')
+    (run / "submitted.yaml").write_text((run / "config.yaml").read_text())
     assert "run_dir=" + str(desk.folder / "runs" / "mine-20260101-000000") in desk.submit("--resume")
     sweep = ["--resume", "--run-dir=runs/r"]
     assert "--job-name=mine" in desk.submit(*sweep, "--array=seed=0")
-    assert "runs/r/1-seed-1 has not begun" in desk.submit(*sweep, "--array=seed=0,1")
+    assert "tasks=(0-seed-0 1-seed-1)" in desk.submit(*sweep, "--array=seed=0,1")
 
 
 def test_ranks_must_be_a_multiple_of_party_ranks(desk: Desk) -> None:

@@ -64,7 +64,7 @@ def test_submit_says_if_no_number_of_tasks_uses_all_gpus(submit):
         ("train.sbatch", "mpirun", "-n 8"),
         ("ddp.sbatch", "srun", "--nproc-per-node=4"),
         ("horovod.sbatch", "python3", "run -n 8"),
-        ("scaling.sbatch", "python", "probe -n 8"),
+        ("scaling.sbatch", "python3", "probe -n 8"),
     ],
 )
 def test_a_job_starts_without_slurm_ntasks(script, program, expected, tmp_path):

@@ -65,7 +65,7 @@ def test_a_name_replaces_only_the_section_whose_keys_do_not_fit(names):
 def test_a_sweep_keeps_the_files_keys_and_lists_each_loss_once(tmp_path, capsys):
     (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(STUDY))
     runs = load_runs(read_sweep("seed=0,1 training.optimizer=AdamW,Adam"), [str(file)], None, resume=False)
-    assert [run.training.optimizer.lr for run in runs.values()] == [0.003, 0.001] * 2
+    assert [run.config.training.optimizer.lr for run in runs] == [0.003, 0.001] * 2
     assert capsys.readouterr().err.count("Adam drops training.optimizer.lr=0.003") == 1
     assert "drops strategy.mu=0.5" in CliRunner().invoke(app, ["config", str(file), "strategy=fedavg"]).stderr
 

@@ -29,5 +29,5 @@ def test_a_job_before_the_installation_says_so(tmp_path: Path) -> None:
     )  # fmt: skip
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
-    assert "submit from the checkout, after bash scripts/setup.sh there" in line
-    assert f"no {tmp_path}/.venv/bin/python" in line
+    assert "activate your environment, then submit again" in line
+    assert "python3 has no hpc_fl" in line

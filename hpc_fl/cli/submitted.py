@@ -1,0 +1,170 @@
+"""What ``submit`` runs, from its arguments and from the job that it resumes."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import typer
+
+from hpc_fl.bench.catalog import BENCHMARKS
+from hpc_fl.cli.app import is_script, load, split_settings, warn_of_settings, with_elastic
+from hpc_fl.cli.sweep import load_runs
+from hpc_fl.cluster.slurm.script import SETTINGS, StoredJob, Work, read_job
+from hpc_fl.cluster.slurm.submit import check_run, require_no_job
+from hpc_fl.cluster.slurm.sweep import read_sweep
+from hpc_fl.cluster.slurm.sweep_folder import describe_skipped, is_sweep
+from hpc_fl.comm.launch.job_notes import noted_runs
+from hpc_fl.config import Config
+from hpc_fl.config.load import dump_settings
+from hpc_fl.engine.resumed_config import settings_for_job
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Submitted:
+    """The contents of a job.
+
+    Attributes:
+        work: What the job runs.
+        named: The configuration that names the job and its folder.
+        configs: The configurations of the runs that the job trains.
+        settings: The text of each run's settings, as ``submit_job`` takes them.
+    """
+
+    work: Work
+    named: Config
+    configs: list[Config] = field(default_factory=list)
+    settings: dict[str, str] = field(default_factory=dict)
+
+
+def resumed_job(folder: Path) -> StoredJob:
+    """Return the last job of a folder, or of the sweep that it belongs to, or else one without options."""
+    job = read_job(folder)
+    if job is None and is_sweep(parent := folder.resolve().parent):
+        job = read_job(parent)
+    return job or StoredJob()
+
+
+def _job_name(script: str) -> str:
+    """Return the name of a script's job and folder."""
+    return re.sub(r"[^\w.+-]+", "_", Path(script).stem, flags=re.ASCII)
+
+
+def doctor_job(folder: Path | None) -> Submitted:
+    """Return the job that checks the nodes."""
+    if folder is not None and read_job(folder):
+        raise ConfigError(f"--run-dir: {folder} holds another job's script; choose another folder")
+    return Submitted(Work("doctor"), load(["name=doctor"]))
+
+
+def script_job(words: list[str], folder: Path | None, earlier: Work, *, resume: bool) -> Submitted:
+    """Return the job of a script with its arguments. Without ``words``, those of ``earlier`` apply."""
+    words = words or list(earlier.arguments)
+    if not is_script(words[0]):
+        problem = f"{words[0]}: give the script first, and then all its arguments"
+        if earlier.arguments:
+            problem += f"; the job in {folder} has run {shlex.join(earlier.arguments)}"
+        raise ConfigError(problem)
+    if not Path(words[0]).is_file():
+        raise ConfigError(f"{words[0]}: there is no such script here; submit from the folder that has it")
+    named = load([f"name='{_job_name(words[0])}'"])
+    if folder is not None:
+        _check_folder(folder, "script", named, resume=resume)
+    return Submitted(Work("script", tuple(words)), named)
+
+
+def scaling_job(words: list[str], folder: Path | None, earlier: Work, *, resume: bool) -> Submitted:
+    """Return the job of the scaling sweep. ``words`` override the arguments of the ``earlier`` job."""
+    file, overrides = split_settings(words)
+    earlier_file, earlier_overrides = split_settings(list(earlier.arguments))
+    files = [str(path) for path in (file or earlier_file,) if path]
+    overrides = [*earlier_overrides, *overrides]
+
+    # Check the configuration now, and not after the wait in the queue.
+    benchmark = BENCHMARKS["scaling"]
+    options = {*benchmark.options, *benchmark.case_options["sweep"]}
+    if files:
+        load([*files, *(word for word in overrides if word.partition("=")[0] not in options)])
+    named = load(["name=scaling"])
+    if folder is not None:
+        _check_folder(folder, "scaling", named, resume=resume)
+    return Submitted(Work("scaling", (*files, *overrides)), named)
+
+
+def _check_folder(folder: Path, kind: str, config: Config, *, resume: bool) -> None:
+    """Raise ConfigError unless a job of this kind may begin or resume in the folder."""
+    require_no_job(folder)
+    job = read_job(folder)
+    has_begun = RunDir(folder).holds_run() or bool(noted_runs(folder))
+    if (job is not None and job.work.kind != kind) or (folder / SETTINGS).exists():
+        raise ConfigError(f"--run-dir: {folder} holds another kind of job; choose another folder")
+    if resume and job is None and not has_begun:
+        raise ConfigError(f"--resume: no run in {folder}; give the folder of one with --run-dir")
+    if has_begun and not resume:
+        raise ConfigError(
+            f"--run-dir: {folder} holds a run; add --resume to continue it, or choose another folder"
+        )
+    if not has_begun:
+        RunDir(folder).require_unused(config)
+
+
+def training_job(
+    words: list[str],
+    array: str | None,
+    folder: Path | None,
+    earlier: Work,
+    *,
+    resume: bool,
+    elastic: bool,
+    spares: int | None,
+) -> Submitted | None:
+    """Return the job of a run, or of a sweep's missing runs, or None if a sweep lacks none."""
+    if elastic or (earlier.elastic and "elastic.enabled=false" not in words):
+        words = with_elastic(words)
+        spares = earlier.spares if spares is None else spares
+    if folder is not None and (job := read_job(folder)) and job.work.kind in ("script", "scaling"):
+        raise ConfigError(f"--run-dir: {folder} holds another kind of job; choose another folder")
+
+    if array is None and not (resume and folder and is_sweep(folder)):
+        config, text = _single_run(words, folder, resume=resume)
+        work = Work(elastic=config.elastic.enabled, spares=spares or 0)
+        return Submitted(work, config, [config], {"": text})
+
+    sweep = None if array is None else read_sweep(array)
+    runs = load_runs(sweep, words, folder, resume=resume)
+    missing = [run for run in runs if run.is_missing]
+    if len(missing) < len(runs):
+        typer.echo(f"{len(runs)} runs in {folder}, of which {describe_skipped(runs)}", err=bool(missing))
+    if not missing:
+        return None
+    first = missing[0].config
+    work = Work(
+        tasks=tuple(run.name for run in missing),
+        at_once=(sweep.at_once if sweep else None) or earlier.at_once,
+        elastic=first.elastic.enabled,
+        spares=spares or 0,
+    )
+    return Submitted(
+        work, first, [run.config for run in missing], {run.name: run.settings for run in missing}
+    )
+
+
+def _single_run(words: list[str], folder: Path | None, *, resume: bool) -> tuple[Config, str]:
+    """Return a run's configuration and the text of its settings."""
+    if folder is not None:
+        require_no_job(folder)
+    if resume and folder is not None and not RunDir(folder).holds_run():
+        if not (folder / SETTINGS).exists():
+            raise ConfigError(f"--resume: no run in {folder}; give the folder of one with --run-dir")
+        if split_settings(words)[0] is None:  # Its job has ended before the run began.
+            words = [str(folder / SETTINGS), *words]
+    config = load(words, folder if resume else None)
+    warn_of_settings(config)
+    if folder is None:
+        return config, dump_settings(config)
+    check_run(RunDir(folder), config, resume)
+    return config, settings_for_job(RunDir(folder), config)

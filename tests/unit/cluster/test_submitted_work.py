@@ -1,0 +1,346 @@
+"""What submit and sweeps do with a folder that holds earlier work. Small programs play Slurm."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from support.jobs import ROOT
+from typer.testing import CliRunner
+
+import hpc_fl
+from hpc_fl.cli import app
+from hpc_fl.cluster.slurm.script import BODY
+from hpc_fl.engine.session import batch_job
+
+STUDY = """
+name: mine
+rounds: 1
+parties: 2
+data: {name: synthetic, samples: 40, shape: [4], classes: 2, test_samples: 10}
+model: logistic
+training: {steps: 1, executor: loop}
+telemetry: {report: false, tensorboard: false, progress: false}
+"""
+PROGRAMS = {
+    "sinfo": "echo 'main|main*|16|64|gpu:8|infinite'",
+    "squeue": "cat queue",
+    "scontrol": 'echo "$*" >>controlled; [[ $1 != show ]] || echo "${RECORD:-JobState=RUNNING}"',
+    "scancel": 'echo "$*" >>cancelled',
+    "sbatch": "env >environment; echo >>count; echo $((10 + $(wc -l <count)))",
+    "sacct": "",
+    "srun": "",
+    "mpirun": "",
+    "show": """printf '<%s>' "$@" >arguments""",
+}
+OLD_SCRIPT = """#!/bin/bash
+# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to resume the run.
+#SBATCH --job-name=mine
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=4
+#SBATCH --time=4
+#SBATCH --array=0-1%1
+#SBATCH --output=/elsewhere/slurm-%A_%a.out
+#SBATCH --signal=B:USR1@60
+#SBATCH --comment='a b'
+
+run_dir=(/elsewhere/"$SLURM_ARRAY_TASK_ID"-*)
+python=(python)
+source /old/job.sh "$run_dir/submitted.yaml"
+"""
+
+
+@pytest.fixture(autouse=True)
+def desk(tmp_path, monkeypatch):
+    (tmp_path / "bin").mkdir()
+    for name, text in PROGRAMS.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{text}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "settings"))
+    monkeypatch.setenv("COLUMNS", "200")
+    monkeypatch.chdir(tmp_path)
+    Path("mine.yaml").write_text(STUDY)
+    Path("queue").touch()
+
+
+def command(line):
+    """Return the command's output, or its error."""
+    done = CliRunner().invoke(app, line)
+    if done.exception and not isinstance(done.exception, SystemExit):
+        if not isinstance(done.exception, hpc_fl.errors.HpcFlError):
+            raise done.exception
+        return str(done.exception)
+    return done.output
+
+
+def submit(words, folder="study"):
+    output = command(f"submit --run-dir {folder} {words}")
+    assert "hpc-fl status" in output, output
+    return Path(folder, "job.sbatch").read_text()
+
+
+def tasks(script):
+    return re.search(r"^tasks=\((.*)\)$", script, re.MULTILINE)[1].split()
+
+
+def directives(script):
+    return set(re.findall(r"^#SBATCH --(.*)$", script, re.MULTILINE))
+
+
+def train(*folders):
+    """Do what the tasks of a job do."""
+    for folder in folders:
+        run = Path("study", folder)
+        hpc_fl.train(hpc_fl.load_config(run / "submitted.yaml"), run_dir=run, resume=True)
+
+
+def sweep(words):
+    names = tasks(submit(words))
+    train(*names)
+    return names
+
+
+def queue(*numbers):
+    script = Path("study/job.sbatch").absolute()
+    Path("queue").write_text("".join(f"{number}|PENDING|None|0:00||{script}\n" for number in numbers))
+
+
+def set_defaults(**defaults):
+    Path("settings/hpc_fl").mkdir(parents=True, exist_ok=True)
+    Path("settings/hpc_fl/slurm.yaml").write_text(json.dumps(defaults))
+
+
+def start(*words, **variables):
+    environment = os.environ | {"SLURM_JOB_ID": "11", "SLURM_NNODES": "1", "SLURM_NTASKS": "1"} | variables
+    return subprocess.run(
+        ["bash", *words], env=environment, capture_output=True, text=True, check=False, timeout=60
+    )
+
+
+def test_a_repeated_sweep_has_exactly_the_missing_runs():
+    assert sweep("mine.yaml --array seed=0,1") == ["0-seed-0", "1-seed-1"]
+    Path("study/1-seed-1").rename("study/renamed")
+    for same in (
+        "--array seed=1,0",
+        "--array seed=1",
+        "--array 'strategy=fedavg seed=0..1'",
+        "training.optimizer.lr=1e-1 name=other --array seed=0,1",
+        "seed=1 --array training.batch_size=32",
+    ):
+        assert "no run is missing" in command(f"submit --run-dir study mine.yaml {same}"), same
+    assert sweep("mine.yaml --array seed=2,1") == ["1-seed-2"]
+    assert sweep("mine.yaml --array 'seed=0 training.steps=1,2'") == ["2-seed-0,training.steps-2"]
+    assert sweep("mine.yaml --array 'seed=0 rounds=1,2'") == ["3-seed-0,rounds-2"]
+    Path("mine.yaml").write_text(STUDY.replace("parties: 2", "parties: 3"))
+    assert sweep("mine.yaml --array seed=0") == ["4-seed-0"]
+    assert command("train mine.yaml --array seed=0,5 --run-dir study --dry-run").split() == ["5-seed-5"]
+
+
+def test_two_spellings_of_a_value_give_one_run():
+    script = submit("""mine.yaml --array "strategy=fedavg,'{name: fedavg, lr: 1}'" """)
+    assert tasks(script) == ["0-strategy-fedavg"]
+
+
+def test_a_resume_extends_all_runs_of_a_sweep_and_changes_nothing_else(caplog):
+    names = sweep("mine.yaml --array seed=0,1")
+    assert "add --resume" in command("submit mine.yaml rounds=2 --array seed=0,1 --run-dir study")
+    assert "put seed into --array" in command("submit --resume seed=7 --run-dir study")
+    assert "holds a sweep" in command("train --resume mine.yaml --run-dir study")
+    assert "would replace or hide" in command("train mine.yaml --run-dir study")
+    assert command("train --resume rounds=2 --run-dir study --dry-run").split() == names
+    assert sweep("--resume rounds=2") == names
+    assert [len(Path("study", name, "metrics.jsonl").read_text().splitlines()) for name in names] == [2, 2]
+    assert "no run is missing" in command("submit --resume --run-dir study")
+    assert sweep("--resume --array seed=0..2") == ["2-seed-2"]
+    assert "no run is missing" in command("submit mine.yaml rounds=2 --array seed=0..2 --run-dir study")
+    assert "no run is missing" in command("submit mine.yaml --resume --array seed=0 --run-dir study")
+    assert "has finished, and keeps rounds=2" in caplog.text
+
+
+def test_a_second_sweep_leaves_the_queued_runs_to_their_job():
+    submit("mine.yaml --array seed=0,1")
+    queue("11_0", "11_1")
+    assert "in use by job 11_0" in command("submit --resume rounds=2 --run-dir study")
+    assert "in use by job 11_1" in command("submit --resume --run-dir study/1-seed-1")
+    assert command("train mine.yaml --array seed=0..2 --run-dir study --dry-run").split() == ["2-seed-2"]
+    assert tasks(submit("mine.yaml --array seed=0..2")) == ["2-seed-2"]
+    queue("11_0", "11_1", "12_0")
+
+    def rows(target):
+        return [(line.split()[0], line.split()[-1]) for line in command(f"status {target}").splitlines()[1:]]
+
+    assert rows("study") == [("11_0", "0-seed-0"), ("11_1", "1-seed-1"), ("12_0", "2-seed-2")]
+    assert rows("12") == rows("study/2-seed-2") == [("12_0", "2-seed-2")]
+    assert rows("11_1") == [("11_1", "1-seed-1")]
+    for number in ("11_0", "12_0"):
+        Path(f"study/slurm-{number}.out").write_text(f"output of {number}\n")
+    assert command("logs study").count("output of") == 2
+    command("cancel study")
+    assert Path("cancelled").read_text().splitlines() == ["11_0 11_1", "12_0"]
+    queue()
+    assert len(tasks(submit("--resume"))) == 3
+
+
+def test_a_sweep_of_release_0_10_keeps_its_runs_and_its_options():
+    sweep("mine.yaml --array seed=0,1")
+    Path("study/tasks.json").unlink()
+    Path("study/job.sbatch").write_text(OLD_SCRIPT)
+    for file in Path("study").glob("*/submitted.yaml"):
+        file.write_text(file.read_text().replace("accept: []\n", ""))
+    script = submit("mine.yaml --resume --array seed=2,1 -t 60")
+    assert tasks(script) == ["2-seed-2"]
+    kept = {"nodes=2", "ntasks-per-node=4", "comment='a b'", "array=0-0%1", "signal=B:USR1@120"}
+    assert kept <= directives(script)
+    assert "elsewhere" not in script
+    assert command("status 11").split()[-1] == "1-seed-1"
+
+
+def test_a_sweep_names_the_runs_that_have_warned():
+    sweep("mine.yaml --array seed=0,1")
+    with Path("study/1-seed-1/events.jsonl").open("a") as events:
+        events.write('{"event": "Notice", "text": "warning: too sparse"}\n')
+    for line in ("status study", "train mine.yaml --array seed=0,1 --run-dir study"):
+        assert "warning in 1-seed-1: too sparse" in command(line)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("first", "again", "gained", "lost"),
+    [
+        ("--gpus-per-node a100:4 -c 8 -p main --sbatch mem=64G", "-N 8", ["nodes=8"], ["nodes=2"]),
+        ("--sbatch mem=64G", "--sbatch mem-per-cpu=2G", ["mem-per-cpu=2G"], ["mem=64G"]),
+        ("--gpus-per-node 4", "--sbatch gres=gpu:2", ["gres=gpu:2"], ["gpus-per-node=4"]),
+        ("--sbatch gres=gpu:2,ssd:1", "--sbatch gpus=4", ["gpus=4", "gres=ssd:1"], ["gres=gpu:2,ssd:1"]),
+        ("--gpus-per-node 4", "--sbatch gres=ssd:1", ["gres=ssd:1"], []),
+        ("-c 8", "--sbatch cpus-per-gpu=2", ["cpus-per-gpu=2"], ["cpus-per-task=8"]),
+        ("", "--sbatch no-requeue", ["no-requeue"], ["requeue"]),
+        (
+            "--sbatch exclusive --sbatch dependency=5",
+            "--sbatch exclusive=",
+            [],
+            ["exclusive", "dependency=5"],
+        ),
+        ("--elastic --spares 1", "elastic.enabled=false", [], ["no-kill"]),
+        ("--elastic --spares 1 --sbatch account=mine --sbatch signal=B:USR1@9", "", [], []),
+    ],
+)
+def test_a_resumed_job_keeps_each_option_that_is_not_given_again(first, again, gained, lost):
+    set_defaults(account="default", sbatch={"time": "5"})
+    before = submit(f"mine.yaml -N 2 --ntasks-per-node 4 -t 8:00:00 {first}")
+    after = submit(f"--resume {again}")
+    assert directives(after) - directives(before) == set(gained)
+    assert directives(before) - directives(after) == set(lost)
+    assert after.endswith(" --elastic --spares 1\n") == ("no-kill" in directives(after))
+
+
+def test_a_script_gets_its_arguments_as_text_also_when_it_is_resumed():
+    set_defaults(launcher="env", python="show")
+    Path("my script.py").touch()
+    arguments = ["a b", "it's", '"$HOME"', "", "x\nsource y", "-tiny", "--elastic", "--run-dir", "own"]
+    line = ["submit", "my script.py", *arguments[:6], "-N", "2", "--run-dir=study", "--", *arguments[6:]]
+    assert "2 ranks on 2 nodes" in command(line)
+    for _ in range(2):
+        start("study/job.sbatch")
+        assert Path("arguments").read_text() == "".join(f"<{word}>" for word in ["my script.py", *arguments])
+        Path("arguments").unlink()
+        assert "nodes=2" in directives(submit("--resume"))
+    assert "has run 'my script.py'" in command("submit --run-dir study --resume rounds=3")
+    assert "no such script" in command("submit other.py")
+
+
+def test_a_script_gets_the_options_that_it_defines():
+    set_defaults(launcher="env", python="show")
+    Path("mine.py").write_text("options = '--run-dir', '--resume', '--nodes'")
+    assert "option of both" in command("submit mine.py --nodes 3")
+    submit("--nodes 3 mine.py")
+    Path("study/config.yaml").touch()
+    start("study/job.sbatch")
+    assert Path("arguments").read_text() == f"<mine.py><--resume><--run-dir><{Path('study').absolute()}>"
+
+
+def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
+    def script(rounds):
+        start("study/job.sbatch")  # It prepares the notes.
+        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", iter(range(1, 9)))
+        results = []
+        for seed, folder in enumerate((None, None, "own")):
+            config = hpc_fl.load_config("mine.yaml", [f"rounds={rounds}", f"seed={seed}"])
+            results.append(hpc_fl.train(config, run_dir=folder))
+        return results
+
+    whole = hpc_fl.train(hpc_fl.load_config("mine.yaml", ["rounds=2"]), run_dir="foreign")
+    set_defaults(launcher="env", python="show")
+    Path("mine.py").touch()
+    submit("mine.py")
+    monkeypatch.setenv("HPC_FL_JOB_NOTES", str(Path("study/.job").absolute()))
+    script(1)
+    results = script(2)
+    assert [result.run_dir.name for result in results] == ["study", "run-2", "own"]
+    assert all(
+        len(json.loads((one.run_dir / "versions.json").read_text())["resumed"]) == 1 for one in results
+    )
+    assert all(map(torch.equal, whole.model.parameters(), results[0].model.parameters()))
+    for target in ("11", "own"):
+        assert re.search(r"11 .* 2 of 2 .* own", command(f"status {target}"))
+    for _ in range(2):  # A run that the job has not begun stays another's.
+        with pytest.raises(hpc_fl.errors.ConfigError, match="holds a run"):
+            hpc_fl.train(hpc_fl.load_config("mine.yaml"), run_dir="foreign")
+        start("study/job.sbatch")
+
+
+def test_the_scaling_sweep_is_checked_submitted_and_resumed():
+    set_defaults(python="show")
+    assert "unknown key" in command("submit --scaling mine.yaml totl=8")
+    submit("--scaling mine.yaml total=8 -N 2")
+    assert "nodes=2" in directives(submit("--resume turns=2"))
+    assert start("study/job.sbatch").returncode == 0
+    assert re.search(
+        "<case=sweep>.*study/scaling.csv><mine.yaml><total=8><turns=2>$", Path("arguments").read_text()
+    )
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "defaults", [{"modules": ["mpi"]}, {"prolog": ["false", "module load mpi"]}], ids=str
+)
+def test_a_module_that_is_not_loaded_ends_the_job(defaults):
+    set_defaults(launcher="env", python="show", **defaults)
+    submit("mine.yaml")
+    fails = 'module() { echo "no $2" >&2; return 1; }; source study/job.sbatch'
+    done = start("-c", fails, LOADEDMODULES="openmpi/5")
+    assert (done.returncode, Path("arguments").exists()) == (2, False)
+    assert "no mpi\nhpc-fl: module load mpi failed" in done.stderr
+    start("-c", fails, LOADEDMODULES="gcc:mpi/5")
+    assert Path("arguments").exists()
+
+
+def test_a_job_from_an_arrays_task_has_its_own_id(monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "5")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "3")
+    submit("mine.yaml")
+    assert "SLURM_ARRAY" not in Path("environment").read_text()
+    show = f"source {BODY.with_name('requeue.sh')}; echo $job_id"
+    assert start("-c", show, RECORD="JobId=11 JobName=a").stdout == "11\n"
+    assert start("-c", show, RECORD="JobId=11 ArrayJobId=5 ArrayTaskId=3").stdout == "5_3\n"
+
+
+@pytest.mark.parametrize("name", ["train", "gpu", "hetjob", "preemptible", "sweep", "scaling", "container"])
+def test_a_template_uses_the_active_environment_from_any_folder(name):
+    programs = {
+        "python3": f'[[ $2 != -c ]] || exec {sys.executable} "$@"; show "$@"',
+        "apptainer": 'exec "${@:5}"',
+        "mpirun": 'exec "${@:5}"',
+        "srun": 'exec "${@:3}"',
+    }
+    for program, text in programs.items():
+        Path("bin", program).write_text(f"#!/bin/bash\n{text}\n")
+        Path("bin", program).chmod(0o755)
+    array = {"SLURM_ARRAY_JOB_ID": "11", "SLURM_ARRAY_TASK_ID": "0"}
+    done = start(ROOT / f"slurm/{name}.sbatch", "mine.yaml", VIRTUAL_ENV="", IMAGE="image", **array)
+    assert Path("arguments").exists(), done.stderr
+    assert "<mine.yaml>" in Path("arguments").read_text()
