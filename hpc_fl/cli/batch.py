@@ -128,7 +128,6 @@ def submit(
     from hpc_fl.cli import submitted
     from hpc_fl.cluster.slurm.allocation import resolve_request
     from hpc_fl.cluster.slurm.defaults import read_cluster_defaults
-    from hpc_fl.cluster.slurm.script import StoredJob
     from hpc_fl.cluster.slurm.submission import noting_rejection
 
     words = settings or []
@@ -146,7 +145,7 @@ def submit(
             if has_script or scaling or array is not None:
                 raise ConfigError("--resume: give the job's folder with --run-dir")
             run_dir = newest_run(words)
-        earlier = submitted.resumed_job(run_dir) if resume and run_dir else StoredJob()
+        earlier = submitted.continued_job(run_dir, resume=resume)
 
         # ``request`` holds the resources to ask Slurm for, and ``site`` the defaults of this cluster.
         given = [*map(_option, option or []), *sbatch_options.items()]

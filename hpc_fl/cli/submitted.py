@@ -41,8 +41,10 @@ class Submitted:
     settings: dict[str, str] = field(default_factory=dict)
 
 
-def resumed_job(folder: Path) -> StoredJob:
-    """Return the last job of a folder, or of the sweep that it belongs to, or else one without options."""
+def continued_job(folder: Path | None, *, resume: bool) -> StoredJob:
+    """Return the last job of the run or sweep that a submission continues, or else one without options."""
+    if folder is None or not (resume or is_sweep(folder)):
+        return StoredJob()
     job = read_job(folder)
     if job is None and is_sweep(parent := folder.resolve().parent):
         job = read_job(parent)

@@ -186,7 +186,8 @@ phase() { cat -- "$notes/phase" 2>/dev/null || true; }
 if [[ -n "$is_script" ]]; then
     # SIGUSR1 must not kill a script that loads its model or saves its result. Launchers reset ignored signals,
     # so each rank ignores it for itself.
-    train=(sh -c 'trap "" USR1; export HPC_FL_JOB_NOTES="$0"; exec "$@"' "$notes" "${python[@]}")
+    train=(sh -c 'trap "" USR1; export HPC_FL_JOB_NOTES="$0" HPC_FL_JOB_SCRIPT="$1"; shift; exec "$@"'
+        "$notes" "$1" "${python[@]}")
 fi
 
 # Call a function with the folder of each of the job's runs, whose files may be missing.

@@ -5,16 +5,20 @@ instead would call the script's own handler again and again. Outside of such a j
 """
 
 import os
+import sys
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Literal
 
 _FOLDER: Final = "HPC_FL_JOB_NOTES"
+_SCRIPT: Final = "HPC_FL_JOB_SCRIPT"
 
 
 def job_folder() -> Path | None:
-    """Return the folder of the job that has started this script, or None outside of such a job."""
-    return Path(notes).parent if (notes := os.environ.get(_FOLDER)) else None
+    """Return the folder of the job whose script this is. A program that the script starts gets None."""
+    if _FOLDER not in os.environ or sys.argv[:1] != [os.environ.get(_SCRIPT)]:
+        return None
+    return Path(os.environ[_FOLDER]).parent
 
 
 def job_asks_to_stop() -> bool:

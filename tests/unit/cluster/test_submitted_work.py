@@ -163,12 +163,14 @@ def test_a_resume_extends_all_runs_of_a_sweep_and_changes_nothing_else(caplog):
 
 
 def test_a_second_sweep_leaves_the_queued_runs_to_their_job():
-    submit("mine.yaml --array seed=0,1")
+    submit("mine.yaml --array seed=0,1 --gpus-per-node 1")
     queue("11_0", "11_1")
     assert "in use by job 11_0" in command("submit --resume rounds=2 --run-dir study")
     assert "in use by job 11_1" in command("submit --resume --run-dir study/1-seed-1")
     assert command("train mine.yaml --array seed=0..2 --run-dir study --dry-run").split() == ["2-seed-2"]
-    assert tasks(submit("mine.yaml --array seed=0..2")) == ["2-seed-2"]
+    second = submit("mine.yaml --array seed=0..2")
+    assert tasks(second) == ["2-seed-2"]
+    assert "gpus-per-node=1" in directives(second)
     queue("11_0", "11_1", "12_0")
 
     def rows(target):
@@ -278,6 +280,9 @@ def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
     Path("mine.py").touch()
     submit("mine.py")
     monkeypatch.setenv("HPC_FL_JOB_NOTES", str(Path("study/.job").absolute()))
+    monkeypatch.setenv("HPC_FL_JOB_SCRIPT", "mine.py")
+    assert batch_job.run_in_job(None, resume=False, all_ranks=True) == (None, False), "another program"
+    monkeypatch.setattr(sys, "argv", ["mine.py"])
     script(1)
     results = script(2)
     assert [result.run_dir.name for result in results] == ["study", "run-2", "own"]
