@@ -20,7 +20,7 @@ from hpc_fl.errors import ConfigError, few
 
 logger = logging.getLogger(__name__)
 
-CHANGEABLE_ON_RESUME: Final = (
+_CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
     "runs", "name", "parallel", "elastic", "deterministic", "accept", "data.encoding", "pythonpath",
 )  # fmt: skip
@@ -118,6 +118,13 @@ def _adopt_functions(stored: dict[str, Any], requested: dict[str, Any], sections
             stored[section][key] = requested[section][key]
 
 
+def changeable_on_resume(key: str) -> bool:
+    """Return whether a resumed run may change a dotted key, or the keys of a section."""
+    if key.startswith(("evaluate.holdout", "evaluate.function")):
+        return False
+    return key in _CHANGEABLE_ON_RESUME or key.partition(".")[0] in _CHANGEABLE_ON_RESUME
+
+
 def settings_for_job(folder: RunDir, config: Config) -> str:
     """Return the settings file of a later job. It sets every key, so it needs the stored values."""
     if folder.holds_run():
@@ -183,8 +190,8 @@ def _turn_feedback_off(kept: Config, config: Config, *exchanges: dict[str, Any])
 
 def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict[str, Any]) -> None:
     """Raise ConfigError unless each key that decides the result equals its stored value."""
-    fixed = {key: (stored[key], requested[key]) for key in requested if key not in CHANGEABLE_ON_RESUME}
-    changeable = {key: None for key in requested["data"] if f"data.{key}" in CHANGEABLE_ON_RESUME}
+    fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
+    changeable = {key: None for key in requested["data"] if f"data.{key}" in _CHANGEABLE_ON_RESUME}
     fixed["data"] = stored["data"] | changeable, requested["data"] | changeable
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")

@@ -122,7 +122,7 @@ class Submission:
 
     def latest_tasks(self, jobs: Mapping[str, slurm.SlurmJob]) -> dict[str, str]:
         """Return the id of the active or else the newest task of each of a sweep's runs, by folder name."""
-        latest = {}
+        latest: dict[str, str] = {}
         for job, tasks in self.all_tasks(jobs).items():
             latest |= {name: f"{job}_{task}" for task, name in tasks.items()}
         return latest | {name: job.number for name, job in self.task_writers(jobs).items()}

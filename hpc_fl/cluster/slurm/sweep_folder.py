@@ -17,19 +17,20 @@ from hpc_fl.cluster.slurm.submission import Submission
 from hpc_fl.cluster.slurm.submit import check_run, in_use
 from hpc_fl.cluster.slurm.sweep import Sweep, SweepTask
 from hpc_fl.config import Config, load_config, make_config
+from hpc_fl.config.data import DIVISION, Files, Npz, unset_division
 from hpc_fl.config.load import apply_overrides, dump_settings, parse_yaml, yaml_text
 from hpc_fl.config.scopes import leaves
 from hpc_fl.core.own_files import is_run_folder
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
-from hpc_fl.engine.resumed_config import CHANGEABLE_ON_RESUME, settings_for_job
+from hpc_fl.engine.resumed_config import changeable_on_resume, settings_for_job
 from hpc_fl.engine.rundir import SWEEP_RUNS, RunDir
 from hpc_fl.errors import ConfigError, HpcFlError
 
 _BOOKKEEPING: Final = ("name", "runs", "telemetry", "checkpoint", "trace", "accept")
 """Keys that do not change a result, and so tell two runs apart only if the sweep varies them."""
-_FIXED_ON_RESUME: Final = ("evaluate.holdout", "evaluate.function")
 _CHOSEN_BY_RUN: Final = ("training.executor", "training.speeds", "training.batches", "training.dp.multiplier")
 """Keys that a resume may leave open, whatever the run has stored."""
+_RATE: Final = "training.optimizer.lr"
 
 logger = logging.getLogger(__name__)
 
@@ -73,16 +74,42 @@ class _StoredRun:
         if self.resolved is not None and self.resolved.rounds > self.tree.get("rounds", 0):
             self.tree["rounds"] = self.resolved.rounds  # The user has extended this run by itself.
             self.text = yaml.safe_dump(self.tree, sort_keys=False)
-        self.values = _values(make_config(self.tree))
+        submitted = make_config(self.tree)
+        self.values = _values(submitted)
+        self.default_keys = self._default_keys(submitted)
+        if _RATE in self.default_keys and self.resolved is not None:
+            self.values[_RATE] = self.resolved.training.optimizer.lr
+
+    def _default_keys(self, submitted: Config) -> list[str]:
+        """Return the keys for which the run has the default of a release before format 15."""
+        keys = [] if "lr" in submitted.training.optimizer.model_fields_set else [_RATE]
+        run = RunDir(self.path)
+        is_older = run.facts().get("format", 0) < 15 if run.versions.exists() else "accept" not in self.tree
+        if is_older and isinstance(submitted.data, Files | Npz):  # Those releases wrote these keys out.
+            defaults = make_config({})
+            keys += [key for key in DIVISION if getattr(submitted, key) == getattr(defaults, key)]
+        return keys
 
     @cached_property
     def _resolved_values(self) -> dict[str, Any]:
         return {} if self.resolved is None else leaves(self.resolved.model_dump(mode="json"))
 
-    def differences(self, values: Mapping[str, Any]) -> list[str]:
-        """Return the keys whose value is neither the submitted one, nor what the run has chosen for it."""
-        keys = [key for key in {**values, **self.values} if values.get(key) != self.values.get(key)]
-        return [key for key in keys if not self._has_chosen(key, values.get(key))]
+    def differences(self, config: Config, values: Mapping[str, Any] | None = None) -> list[str]:
+        """Return the keys whose value is neither the submitted one, nor what the run has chosen for it.
+
+        A key that both leave to its default is equal, also if the default has changed since. ``values`` are
+        those of ``config``, if the caller has them already.
+        """
+        values = values or _values(config)
+        unset = list(unset_division(config))
+        if "lr" not in config.training.optimizer.model_fields_set:
+            unset.append(_RATE)
+        defaults = [key for key in unset if key in self.default_keys]
+        # An argument of the user's function that is None differs from one that is left out.
+        keys = [key for key in {**values, **self.values} if values.get(key, ...) != self.values.get(key, ...)]
+        return [
+            key for key in keys if not _is_under(key, defaults) and not self._has_chosen(key, values.get(key))
+        ]
 
     def _has_chosen(self, key: str, value: Any) -> bool:
         was_open = self.values.get(key) in (None, "auto")
@@ -219,15 +246,16 @@ def _may_change(key: str, value: Any) -> bool:
     """Return whether a resumed run may get this value in place of its stored one."""
     if key in _CHOSEN_BY_RUN:
         return value in (None, "auto")
-    return _is_under(key, CHANGEABLE_ON_RESUME) and not _is_under(key, _FIXED_ON_RESUME)
+    return changeable_on_resume(key)
 
 
 def _repeats_command(sweep: Sweep, overrides: Sequence[str], stored: Sequence[_StoredRun]) -> bool:
     """Return whether the command line alone gives the settings of a stored run, as a repeated one does."""
     with suppress(ConfigError):  # The overrides may be valid only on top of the stored settings.
         for task in sweep.tasks:
-            values = _values(load_config(None, [*overrides, *task.settings]))
-            if any(not run.differences(values) for run in stored):
+            config = load_config(None, [*overrides, *task.settings])
+            values = _values(config)
+            if any(not run.differences(config, values) for run in stored):
                 return True
     return False
 
@@ -240,7 +268,7 @@ def _from_stored(task: SweepTask, overrides: Sequence[str], stored: Sequence[_St
     for run in stored:
         try:
             config = apply_overrides(run.tree, [*overrides, *task.settings])
-            has_values = not run.differences(_values(apply_overrides(run.tree, task.settings)))
+            has_values = not run.differences(apply_overrides(run.tree, task.settings))
         except ConfigError as error:  # The task's values may suit only some of the runs.
             errors.append(error)
             continue
@@ -265,7 +293,7 @@ def _find(
     equal = []
     similar = []
     for run in stored:
-        keys = run.differences(values)
+        keys = run.differences(config, values)
         if any(_is_under(key, axes) or not _may_change(key, values.get(key)) for key in keys):
             continue
         if changes := [key for key in keys if not _is_under(key, _BOOKKEEPING)]:
@@ -291,7 +319,8 @@ def _find(
 def _continued(run: _StoredRun, config: Config, job: slurm.SlurmJob | None) -> SweepRun:
     """Return a stored run with the values of ``config`` for the keys that a resume may change."""
     values = _values(config)
-    for key in run.differences(values):
+    differences = run.differences(config, values)
+    for key in differences:
         if not _may_change(key, values.get(key)):
             raise ConfigError(
                 f"{key}: got {values.get(key)!r}, but the run in {run.path} has {run.values.get(key)!r}; to "
@@ -301,19 +330,21 @@ def _continued(run: _StoredRun, config: Config, job: slurm.SlurmJob | None) -> S
     # All other keys stay as they were submitted, so that the same command finds the run again.
     folder = RunDir(run.path)
     tree = run.tree
-    if run.differences(values):
+    if differences:
         requested = parse_yaml(settings_for_job(folder, config), SETTINGS)
-        tree = tree | {key: requested[key] for key in CHANGEABLE_ON_RESUME if key in requested}
+        tree = tree | {key: value for key, value in requested.items() if changeable_on_resume(key)}
         if "encoding" in requested["data"]:
             tree["data"] = tree["data"] | {"encoding": requested["data"]["encoding"]}
     continued = make_config(tree)
     finished = run.has_finished(continued)
-    changes = [key for key in run.differences(_values(continued)) if not _is_under(key, _BOOKKEEPING)]
+    changes = [key for key in run.differences(continued) if not _is_under(key, _BOOKKEEPING)]
     if job is not None and changes:
         raise in_use(run.path, job)
     if finished and changes:
         key = changes[0]
         logger.warning("the run in %s has finished, and keeps %s=%s", run.path, key, run.values.get(key))
+    if values[_RATE] != run.values[_RATE]:
+        logger.warning("the run in %s keeps its release's default, %s=%s", run.path, _RATE, run.values[_RATE])
     if job is None and not finished:
         check_run(folder, continued, resume=True)
     text = run.text if tree == run.tree else yaml.safe_dump(tree, sort_keys=False)

@@ -141,6 +141,12 @@ def test_a_repeated_sweep_has_exactly_the_missing_runs():
     assert command("train mine.yaml --array seed=0,5 --run-dir study --dry-run").split() == ["5-seed-5"]
 
 
+def test_an_argument_that_is_none_is_not_one_that_is_left_out():
+    submit("mine.yaml model=torch.nn:Linear --array seed=0")
+    line = "mine.yaml model=torch.nn:Linear --array model.args.bias=null"
+    assert tasks(submit(line)) == ["1-model.args.bias-null"]
+
+
 def test_two_spellings_of_a_value_give_one_run():
     script = submit("""mine.yaml --array "strategy=fedavg,'{name: fedavg, lr: 1}'" """)
     assert tasks(script) == ["0-strategy-fedavg"]
@@ -200,6 +206,17 @@ def test_a_sweep_of_release_0_10_keeps_its_runs_and_its_options():
     assert kept <= directives(script)
     assert "elsewhere" not in script
     assert command("status 11").split()[-1] == "1-seed-1"
+
+
+def test_a_run_with_an_earlier_default_rate_is_found_by_that_rate(caplog):
+    sweep("mine.yaml training.optimizer=Adam training.optimizer.lr=0.1 --array seed=0")
+    file = Path("study/0-seed-0/submitted.yaml")
+    file.write_text(file.read_text().replace("    lr: 0.1\n", ""))  # as 0.10.0 wrote it
+    line = "train mine.yaml training.optimizer=Adam --array seed=0 --run-dir study --dry-run"
+    assert "seed" not in command(f"{line} training.optimizer.lr=0.1")
+    assert "1-seed-0" in command(f"{line} training.optimizer.lr=0.001")
+    assert "seed" not in command(line)
+    assert "keeps its release's default" in caplog.text
 
 
 def test_a_sweep_names_the_runs_that_have_warned():
