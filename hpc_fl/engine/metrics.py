@@ -332,7 +332,7 @@ def _simulated_bytes(context: RunContext, mixed: ExchangeResult) -> int:
 
 
 def peak_megabytes(transport: Transport) -> float:
-    """Return the largest peak of resident memory on any rank, in MiB. Every rank must call this."""
-    peak = np.array([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024])
+    """Return the largest peak of resident memory on any rank, in MB. Every rank must call this."""
+    peak = np.array([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6])
     declare(transport, ROUND_COSTS).allreduce(peak, "max")
     return float(peak[0])

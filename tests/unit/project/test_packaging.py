@@ -1,19 +1,17 @@
 """The wheel is built without a warning, has exactly the package's files, and works without a checkout."""
 
 import json
-import shutil
 import sys
 import zipfile
 
 import pytest
 from support import jobs
+from support.wheel import build, install
 
 from hpc_fl.cluster.netlab import namespaces as netns
-from hpc_fl.compression.backends.library import find_library
 
 pytestmark = pytest.mark.slow
 
-BUILD_WHEEL = "from setuptools import build_meta; build_meta.build_wheel('dist')"
 REDUCED = {
     "kernels": ["n=2000", "times=1", "peers=0", "only=1-bit"],
     "collectives": ["n=4000", "times=1", "warmup=1", "peers=0", "schemes=dense,fourbit"],
@@ -31,17 +29,7 @@ def files_under(folder):
 def built(tmp_path_factory):
     """A copy of the sources, its wheel, and the output of the build."""
     sources = tmp_path_factory.mktemp("sources")
-    built_files = shutil.ignore_patterns("__pycache__", "*.so")
-    for folder in ("hpc_fl", "kernels", "benchmarks"):
-        shutil.copytree(jobs.ROOT / folder, sources / folder, ignore=built_files)
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(jobs.ROOT / name, sources)
-
-    # The extension is optional, so a compiler that fails at once saves the time of the compilation.
-    code, output = jobs.run([sys.executable, "-c", BUILD_WHEEL], sources, CC="false", CXX="false")
-    assert code == 0, output
-    (wheel,) = (sources / "dist").iterdir()
-    return sources, wheel, output
+    return sources, *build(sources)
 
 
 def test_the_wheel_is_built_without_a_warning_and_has_every_file(built):
@@ -69,11 +57,7 @@ def test_the_installed_wheel_trains_and_runs_its_benchmarks(built, tmp_path, nee
         assert code == 0, output
         return output
 
-    run("-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", f"--target={installed}", wheel)
-    shutil.copy(find_library(), installed / "hpc_fl" / "_kernels")  # in place of the compilation
-    assert str(installed) in run("-c", "import hpc_fl; print(hpc_fl.__file__)")
-
-    program = installed / "bin" / "hpc-fl"
+    program = install(wheel, installed)
     run(program, "train", "data=digits", "parties=2", "rounds=2", "exchange.codec=fourbit")
     assert list(empty.glob("runs/*/report.html"))
     for name, options in REDUCED.items():

@@ -23,10 +23,12 @@ SHOWN: Final = "shown"
 
 
 def digest_of(config: Config) -> str:
-    """Return a checksum of a configuration, and of the modules in the working directory that it names."""
+    """Return a checksum of a configuration, and of the user's modules that it names."""
     text = config.model_dump_json()
     # The configuration names the user's code as "package.module:function".
-    files = (Path(f"{module.replace('.', '/')}.py") for module in re.findall(r'"([\w.]+):[\w.]+"', text))
+    modules = re.findall(r'"([\w.]+):[\w.]+"', text)
+    folders = dict.fromkeys([config.pythonpath or Path(), Path()])
+    files = (folder / f"{module.replace('.', '/')}.py" for folder in folders for module in modules)
     sources = b"".join(file.read_bytes() for file in files if file.is_file())
     return blake2b(text.encode() + sources, digest_size=6).hexdigest()
 
