@@ -21,9 +21,9 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.data import Dataset, from_arrays, text
-from hpc_fl.engine.assemble.exchanges import delay
-from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.plan import delay
+from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.engine.session import Result, train
 from hpc_fl.models import mlp
 from hpc_fl.strategies.delay import TRAIN

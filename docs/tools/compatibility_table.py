@@ -18,7 +18,7 @@ from typing import Final
 from hpc_fl.config.compatibility.protections import PROTECTIONS
 from hpc_fl.config.modes import DECLARATIONS, Mode
 from hpc_fl.config.options import Options
-from hpc_fl.engine.assemble.exchanges.step_ahead import PLAIN_OPTIONS
+from hpc_fl.engine.plan.step_ahead import PLAIN_OPTIONS
 
 PAGE: Final = Path(__file__).parents[1] / "reference" / "compatibility.md"
 _BLOCK: Final = re.compile(r"(<!-- compatibility: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -10,7 +10,7 @@ from support.gloo_ranks import run_gloo_ranks
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.assemble.exchanges import host_copies
+from hpc_fl.engine.advice import host_copies
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.standin]
 

@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.multidevice import parts_of
-from hpc_fl.engine.assemble.description import run_notices
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import split

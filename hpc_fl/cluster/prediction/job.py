@@ -30,9 +30,9 @@ from hpc_fl.engine.assemble.data.moving import local_obstacle
 from hpc_fl.engine.assemble.data.parties import natural_names
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.data.placing import round_loads
-from hpc_fl.engine.assemble.exchanges.auto_codec import ruled_out_codecs
 from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
 from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
+from hpc_fl.engine.plan.auto_codec import ruled_out_codecs
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
 

@@ -31,6 +31,7 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
@@ -41,14 +42,12 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
-from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.attributes import check_attributes
 from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
-from hpc_fl.engine.assemble.models.residual_advice import residual_advice
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
 from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
@@ -70,6 +69,7 @@ from hpc_fl.engine.assemble.training.work import (
 )
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
+from hpc_fl.engine.plan.compression import CompressionPlan
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord

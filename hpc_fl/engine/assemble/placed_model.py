@@ -20,13 +20,10 @@ from hpc_fl.config import Config, make_config
 from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.config.compatibility import check_party_counts
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine.advice.host_copies import passes_through_host
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.exchanges.auto_codec import measured_choice
-from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
-from hpc_fl.engine.assemble.exchanges.host_copies import passes_through_host
-from hpc_fl.engine.assemble.exchanges.step_ahead import watching_hook
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
@@ -42,6 +39,9 @@ from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
 from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
+from hpc_fl.engine.plan.auto_codec import measured_choice
+from hpc_fl.engine.plan.compression import plan_compression
+from hpc_fl.engine.plan.step_ahead import watching_hook
 from hpc_fl.errors import ConfigError, ModelError, few
 from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
 from hpc_fl.parallel.peer_copies import require_peer_copies

@@ -14,17 +14,15 @@ from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
+from hpc_fl.engine.advice.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
-from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
-from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
-from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy, streams
@@ -49,6 +47,8 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.model_checks import ModelChecks
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
+from hpc_fl.engine.plan.delay import codec_is_idle
+from hpc_fl.engine.plan.step_ahead import start_ahead
 from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.visits import Visits

@@ -35,13 +35,13 @@ from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.rescue import remove_rescues
+from hpc_fl.engine.advice.notices import cluster_notices, describe_run, header_of, run_notices
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_context, make_rounds
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
-from hpc_fl.engine.assemble.description import cluster_notices, describe_run, header_of, run_notices
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback

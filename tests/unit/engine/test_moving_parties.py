@@ -14,8 +14,8 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.placement import why_parties_stay
 from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.engine.advice.notices import describe_run
 from hpc_fl.engine.assemble.data import moving
-from hpc_fl.engine.assemble.description import describe_run
 from hpc_fl.engine.assemble.training.function import with_functions_from_python
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ConfigError

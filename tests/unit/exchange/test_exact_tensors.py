@@ -11,7 +11,7 @@ import hpc_fl
 from benchmarks.compression.tasks import Case, final_score
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
+from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.errors import ConfigError
 
 CLIP = {"name": "clip", "norm": 0.01}

@@ -13,7 +13,7 @@ import hpc_fl
 from benchmarks.compression import compare, compare_with_unrotated
 from benchmarks.compression.tasks import TASKS, Case, score_and_alarm
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
+from hpc_fl.engine.plan.delay import accuracy_warnings
 from hpc_fl.strategies.momentum import momentum_step
 
 

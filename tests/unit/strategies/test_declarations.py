@@ -17,7 +17,7 @@ from hpc_fl import optimizers
 from hpc_fl.collectives.plan import prefers_two_levels
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Codec, OneBit, TopK
-from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
+from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.errors import ConfigError
 from hpc_fl.horovod.compressors import Encoding
 from hpc_fl.optimizers.parties.settings import strategy_of

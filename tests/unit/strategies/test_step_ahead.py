@@ -13,9 +13,9 @@ from benchmarks.compression.tasks import Case, final_score
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK, decode
-from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
 from hpc_fl.strategies.step_ahead import write_shift
 

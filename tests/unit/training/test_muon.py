@@ -13,7 +13,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import torch_names
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.engine.assemble.description import run_notices
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models import hidden_matrices, mlp, transformer

@@ -26,17 +26,17 @@ from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.engine.assemble.exchanges.codec import declared_codec, make_codec, uses_feedback
-from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
-from hpc_fl.engine.assemble.exchanges.delay import compensation_options
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.paired import (
+from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
+from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.plan.compression import CompressionPlan
+from hpc_fl.engine.plan.delay import compensation_options
+from hpc_fl.engine.plan.paired import (
     damping_of,
     paired_buffers,
     retained_residual,
     tracked_buffers,
 )
-from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
-from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows

@@ -24,12 +24,12 @@ from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
-from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
-from hpc_fl.engine.assemble.exchanges.paired import paired_buffers, tracked_buffers
 from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
+from hpc_fl.engine.plan.compression import CompressionPlan
+from hpc_fl.engine.plan.paired import paired_buffers, tracked_buffers
 from hpc_fl.errors import CodecError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.parallel.memory import Footprint

@@ -14,7 +14,7 @@ from hpc_fl.config import options as o
 from hpc_fl.config.compatibility.settings import restricted_settings
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
-from hpc_fl.engine.assemble.exchanges.step_ahead import PLAIN_OPTIONS
+from hpc_fl.engine.plan.step_ahead import PLAIN_OPTIONS
 
 _ALLOWED: Final = (
     PLAIN_OPTIONS

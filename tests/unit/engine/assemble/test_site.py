@@ -9,8 +9,8 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.telemetry.jsonl import JsonlSink
 from hpc_fl.core.telemetry.log import LoggingSink
 from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.advice.notices import describe_run, run_notices
 from hpc_fl.engine.assemble import make_context
-from hpc_fl.engine.assemble.description import describe_run, run_notices
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session import make_sinks, write_beginning
 

@@ -16,8 +16,8 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.assemble import MemoryPlan
-from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError

@@ -4,7 +4,7 @@ import pytest
 from laws.training_laws import config, run
 
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.assemble.exchanges.delay import top_k_notices
+from hpc_fl.engine.plan.delay import top_k_notices
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import Dataset, from_arrays
-from hpc_fl.engine.assemble.description import run_notices
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.strategies import Decentralised, Strategy

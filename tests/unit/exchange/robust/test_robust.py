@@ -17,7 +17,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
-from hpc_fl.engine.assemble.description import run_notices
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange, Plain

@@ -11,10 +11,10 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data import from_torch
 from hpc_fl.data.builtin.text import text
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.assemble.context import make_context
 from hpc_fl.engine.assemble.data.parties import natural_names
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.description import run_notices
 from hpc_fl.gossip.topology import Graph
 
 PATH = Graph.undirected(4, [(0, 1), (1, 2), (2, 3)])

@@ -14,10 +14,10 @@ from hpc_fl.config import Config
 from hpc_fl.config import options as o
 from hpc_fl.config.compatibility.settings import restricted_settings
 from hpc_fl.config.modes import Mode
-from hpc_fl.engine.assemble.exchanges.delay import delay_of
 from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
+from hpc_fl.engine.plan.delay import delay_of
 from hpc_fl.exchange import Exchange, ReducedExchange
 from hpc_fl.strategies import Strategy
 

@@ -9,9 +9,9 @@ from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.exchange import settings_on_whole_updates
 from hpc_fl.core.flat import personal_names
-from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.parts import make_strategy, personal_patterns
 from hpc_fl.engine.assemble.training.work import optimizer_of
+from hpc_fl.engine.plan.paired import tracked_buffers
 from hpc_fl.errors import ConfigError, few
 
 _SMALL: Final = ROTATED_BLOCK

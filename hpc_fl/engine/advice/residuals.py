@@ -2,9 +2,9 @@
 
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.engine.assemble.exchanges.paired import paired_buffers
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.plan.paired import paired_buffers
 from hpc_fl.errors import ConfigError
 
 

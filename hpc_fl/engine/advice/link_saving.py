@@ -26,8 +26,8 @@ from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.codec import build_codec, uses_feedback
 from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.paired import paired_buffers
 from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.plan.paired import paired_buffers
 from hpc_fl.errors import ConfigError
 
 _TWO_LEVELS: Final = "exchange.levels=2"

@@ -7,7 +7,7 @@ The configuration's validators have already chosen the encoding:
 - ``RunSchema._unrotated_signs`` in :mod:`hpc_fl.config.schema` replaces the rotation of 1-bit by plain blocks
   under gossip, robust aggregation or pruning.
 
-The codec ``auto`` is resolved in :mod:`hpc_fl.engine.assemble.exchanges.auto_codec`. The plan changes the
+The codec ``auto`` is resolved in :mod:`hpc_fl.engine.plan.auto_codec`. The plan changes the
 encoding only to drop the rotation where an embedding's padding row cannot be sent as float32. The exchange,
 the run's header and the memory plan all read the result.
 """
@@ -24,11 +24,11 @@ from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS, CodecSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.exchanges.codec import declared_codec
-from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle, has_outer_momentum, is_adaptive
-from hpc_fl.engine.assemble.exchanges.exact import default_exact, named_exact, padding_rows
-from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
-from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
 from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.plan.delay import codec_is_idle, has_outer_momentum, is_adaptive
+from hpc_fl.engine.plan.exact import default_exact, named_exact, padding_rows
+from hpc_fl.engine.plan.paired import tracked_buffers
+from hpc_fl.engine.plan.step_ahead import why_no_step_ahead
 from hpc_fl.errors import few
 from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
 

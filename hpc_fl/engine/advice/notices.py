@@ -18,14 +18,14 @@ from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle, top_k_notices
 from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
-from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.assemble.training.loss import loss_name
+from hpc_fl.engine.plan.delay import accuracy_warnings, codec_is_idle, top_k_notices
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import few
 from hpc_fl.gossip.topology import Schedule

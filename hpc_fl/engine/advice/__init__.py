@@ -1,0 +1,1 @@
+"""Says what the user should know about a run."""

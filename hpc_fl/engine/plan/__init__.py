@@ -1,0 +1,1 @@
+"""Decides how a run trains and communicates."""
