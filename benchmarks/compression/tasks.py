@@ -21,9 +21,11 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.data import Dataset, from_arrays, text
+from hpc_fl.engine.advice.notices import accuracy_warnings
+from hpc_fl.engine.assemble.exchanges import exchange
 from hpc_fl.engine.callbacks.base import Callback
-from hpc_fl.engine.plan import delay
-from hpc_fl.engine.plan.compression import plan_compression
+from hpc_fl.engine.plan.algorithm import plan_algorithm
+from hpc_fl.engine.plan.components import make_components
 from hpc_fl.engine.session import Result, train
 from hpc_fl.models import mlp
 from hpc_fl.strategies.delay import TRAIN
@@ -239,8 +241,8 @@ class Case(NamedTuple):
         """Return whether such a run warns at its start that compression may cost accuracy."""
         config = self.config(0)
         hook = "on_trained" if self.is_watched else None
-        plan = plan_compression(config, self.ranks, watching_hook=lambda: hook)
-        return any(delay.accuracy_warnings(config, self.ranks, starts_ahead=plan.starts_ahead))
+        algorithm = plan_algorithm(config, make_components(config), self.ranks, watching_hook=lambda: hook)
+        return any(accuracy_warnings(config, algorithm))
 
 
 class Run(NamedTuple):
@@ -315,5 +317,5 @@ def final_score(case: Case, seed: int, fashion: Path) -> float:
 
 def score_and_alarm(case: Case, seed: int, fashion: Path) -> tuple[float, bool]:
     """Return :func:`final_score`, and whether the oscillation guard has acted."""
-    with logged(delay.__name__) as alarms:
+    with logged(exchange.__name__) as alarms:
         return final_score(case, seed, fashion), bool(alarms)

@@ -21,7 +21,8 @@ from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.compression.specs import GOSSIP_RATIO
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.engine.assemble.parts import make_decentralised, make_schedule
+from hpc_fl.engine.assemble.parts import make_schedule
+from hpc_fl.engine.plan.components import make_decentralised
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip import HierarchicalMixer, Mixer
 from hpc_fl.gossip.rules import GossipRun
@@ -62,8 +63,8 @@ def records_of(
         topology = {"name": graph, "group": "rank"} if graph == "hierarchical" else graph
         try:
             config = make_config({"parties": parties, "strategy": name, "exchange": {"topology": topology}})
-            schedule = make_schedule(config, solo(), groups)
             strategy = make_decentralised(config)
+            schedule = make_schedule(config, strategy, solo(), groups)
         except ConfigError:  # The graph does not suit the strategy or the number of parties.
             continue
         assert schedule is not None

@@ -167,6 +167,8 @@ def plan(
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
 ) -> None:
     """Predict each device's peak memory, and show the stages of a split model."""
+    from hpc_fl.engine.advice.header import describe_codec
+    from hpc_fl.engine.advice.residuals import residual_advice
     from hpc_fl.engine.assemble import MemoryPlan
     from hpc_fl.parallel.traced.split import host_memory_warning
 
@@ -174,11 +176,16 @@ def plan(
     console = terminal(highlight=False)
     if memory.fallback is not None:
         typer.echo(f"warning: {host_memory_warning(memory.fallback)}", err=True)
+    buffers = memory.buffers
+    if buffers.config.exchange.compresses:
+        typer.echo(f"codec: {describe_codec(buffers.config, buffers.algorithm, brief=True)}\n")
     console.print(memory.buffer_table())
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())
     typer.echo("model and state: the first table's buffers, plus activations, temporaries and frozen weights")
     typer.echo(f"\n{memory.describe_checkpoints()}")
+    if advice := residual_advice(buffers, nodes=buffers.ranks):
+        typer.echo(advice)
 
     try:
         memory.require_fit()

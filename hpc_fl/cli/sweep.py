@@ -65,7 +65,7 @@ def warn_of_idle_codecs(runs: Mapping[str, Config], more_ranks: str) -> None:
     """Warn of the runs that are dense on one rank. ``more_ranks`` is the option that starts two."""
     if not any(config.exchange.compresses for config in runs.values()):
         return
-    from hpc_fl.engine.plan.delay import codec_is_idle  # This loads torch.
+    from hpc_fl.engine.plan.collective import codec_is_idle  # This loads torch.
 
     idle_codecs = (config.exchange.codec for config in runs.values() if codec_is_idle(config, 1))
     if idle := dict.fromkeys(map(short_name, idle_codecs)):

@@ -1,5 +1,5 @@
 """The federated training engine behind :func:`hpc_fl.train`.
 
-``session`` opens a run, ``assemble`` builds its objects from the configuration, and ``federation`` loops over
-the ``rounds`` and calls the ``callbacks``. The run folder, its records and its HTML report also belong here.
+``session`` opens a run. ``plan`` decides how it trains, ``assemble`` builds its objects, and ``advice`` says
+what the user should know. ``federation`` then loops over the ``rounds`` and calls the ``callbacks``.
 """

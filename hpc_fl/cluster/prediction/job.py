@@ -30,9 +30,10 @@ from hpc_fl.engine.assemble.data.moving import local_obstacle
 from hpc_fl.engine.assemble.data.parties import natural_names
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.data.placing import round_loads
-from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
-from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
+from hpc_fl.engine.assemble.parts import make_cohort, make_schedule
 from hpc_fl.engine.plan.auto_codec import ruled_out_codecs
+from hpc_fl.engine.plan.collective import sparse_scheme
+from hpc_fl.engine.plan.components import make_decentralised, make_strategy
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
 
@@ -194,7 +195,7 @@ def _loads(
         hosted = ((0,),) if named is None else None  # Of pooled data, one party's samples are enough.
         with closing(make_parties(config, opened, solo(), torch.device("cpu"), hosted)) as parties:
             sizes = parties.sizes
-            obstacle = local_obstacle(config, parties, model, ())
+            obstacle = local_obstacle(config, make_strategy(config), parties, model, ())
     return RankLoads(config, sizes, obstacle, placed_by_size=named is None or named.sizes is not None)
 
 
@@ -242,7 +243,7 @@ def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip |
             f"exchange.topology: got {topology.name!r} with strategy: {config.strategy.name}, of which no "
             "cost is known; expected exponential, ring or another without groups, and strategy: dpsgd"
         )
-    schedule = make_schedule(config, solo(), (range(config.parties),), names)
+    schedule = make_schedule(config, strategy, solo(), (range(config.parties),), names)
     assert schedule is not None
     # A party sends its model, and any further vectors of the strategy. For a model of 2 elements, those are
     # the entries that are longer than a scalar.

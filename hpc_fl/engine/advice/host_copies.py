@@ -9,13 +9,13 @@ import torch.distributed as dist
 
 from hpc_fl.comm.gpu_use import GpuUse, shared_gpus
 from hpc_fl.comm.runtime import is_torch
-from hpc_fl.comm.staging import reduces_device_memory, takes_device_memory
+from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.transport import options_that_need_mpi
 from hpc_fl.config.exchange import ExchangeSection
-from hpc_fl.config.modes import Mode
+from hpc_fl.engine.plan.collective import passes_through_host
 
 LARGE_UPDATE: Final = 1 << 20
 """The number of elements below which the copies over PCIe take less than a millisecond."""
@@ -57,13 +57,6 @@ def host_copy_warnings(
             f"{world.name} exchanges the GPUs' updates through host memory. {remedy} uses NCCL, which sends "
             "them from the GPUs."
         )
-
-
-def passes_through_host(config: Config, world: Transport) -> bool:
-    """Return whether the updates pass through the host. A CUDA-aware MPI may still sum them there."""
-    has_servers = config.mode in (Mode.ASYNCHRONOUS, Mode.SSP)
-    is_allreduce = config.exchange.carrier == "dense" and not has_servers
-    return not (reduces_device_memory(world) if is_allreduce else takes_device_memory(world))
 
 
 def _nccl_sends(exchange: ExchangeSection) -> bool:

@@ -1,6 +1,6 @@
 """Warns at the start of a run whose codec saves less than half of the bytes on a node's link.
 
-The estimate leaves out headers, and assumes that ranks select independently, so top-k often sends less.
+The estimate excludes headers, and assumes that ranks select independently, so top-k often sends less.
 Gossip, servers, and secure and robust aggregation are compared with their own uncompressed traffic.
 ``threshold`` gets no warning, because its size depends on the data.
 """
@@ -22,12 +22,12 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.load import apply_overrides
+from hpc_fl.config.modes import Mode
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.assemble.exchanges.codec import build_codec, uses_feedback
-from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.parts import make_strategy
-from hpc_fl.engine.plan.paired import paired_buffers
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.plan.collective import sparse_scheme
+from hpc_fl.engine.plan.components import build_codec
+from hpc_fl.engine.plan.delay import uses_feedback
 from hpc_fl.errors import ConfigError
 
 _TWO_LEVELS: Final = "exchange.levels=2"
@@ -43,16 +43,13 @@ _OTHER_CODECS: Final = (
 )
 
 
-def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
-    """Warn if the codec saves too little, and name settings that save enough. Every rank must call this.
-
-    Args:
-        context: The model and the ranks of an exchange that has been built.
-        prints: Whether this rank shows the warning.
-    """
+def warn_of_full_link(context: RunContext) -> None:
+    """Warn on rank 0 if the codec saves too little, and name better settings. Every rank must call this."""
     config = context.config
     model = context.model
     transport = context.transport
+    if config.mode is Mode.VERTICAL:  # Its parties exchange activations instead of updates.
+        return
     if transport.local_size == transport.size or not config.exchange.compresses:
         return
 
@@ -64,9 +61,9 @@ def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
 
     device = model.device if len(model.devices) == 1 else torch.device("cpu")
     link = replace(NodeLink.of(transport, device), per_node=max(node_sizes))
-    paired = config.exchange.topology is None and bool(paired_buffers(config, make_strategy(config)))
+    paired = config.exchange.topology is None and bool(context.algorithm.paired)
     text = _Estimate(context, link, equal_nodes=len(node_sizes) == 1, paired=paired).warning()
-    if text and prints:
+    if text and context.world.rank == 0:
         print_and_log(__name__, logging.WARNING, f"warning: {text}")
 
 
@@ -78,7 +75,7 @@ class _Estimate:
         paired: Whether the parties account for their rank's compression error, as under SCAFFOLD.
     """
 
-    context: ExchangeContext
+    context: RunContext
     link: NodeLink
     equal_nodes: bool
     paired: bool
@@ -112,7 +109,7 @@ class _Estimate:
 
     def _candidates(self) -> Iterator[tuple[str, ...]]:
         """Yield settings that may help, from the smallest change to the largest."""
-        allows_two_levels = self.equal_nodes and not self.paired and all(self.context.placement)
+        allows_two_levels = self.equal_nodes and not self.paired and all(self.context.parties.placement)
         routes = [route for route in _ROUTES if allows_two_levels or route != _TWO_LEVELS]
         # The empty change keeps the run's codec.
         codec_changes: list[tuple[str, ...]] = [(), *((setting,) for setting in _OTHER_CODECS)]
@@ -121,7 +118,8 @@ class _Estimate:
                 yield from (codec + chosen for chosen in combinations(routes, count))
 
     def _codec(self, config: Config) -> Codec:
-        return build_codec(config.exchange.codec, self.context.model.shared_segments, config.seed)
+        segments = self.context.model.shared_segments
+        return build_codec(config.exchange.codec, segments, config.seed, self.context.algorithm.own_codec)
 
     def _share(self, config: Config) -> float:
         """Return the link's bytes as a share of those that the run would send without a codec."""

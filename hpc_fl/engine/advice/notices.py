@@ -1,8 +1,8 @@
-"""Describes a run to its user: the entries of its header, and notices about its configuration."""
+"""The notices with which a run begins: consequences of its configuration that the user may not expect."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import torch
 
@@ -15,107 +15,23 @@ from hpc_fl.comm.runtime import is_torch
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
-from hpc_fl.config.modes import Mode
 from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
 from hpc_fl.engine.assemble.models.devices import why_unsharded
-from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
-from hpc_fl.engine.assemble.training.loss import loss_name
-from hpc_fl.engine.plan.delay import accuracy_warnings, codec_is_idle, top_k_notices
-from hpc_fl.engine.rundir import NAMED_PARTIES
+from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.delay import has_outer_momentum, is_adaptive
+from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.errors import few
-from hpc_fl.gossip.topology import Schedule
+from hpc_fl.gossip.training import warnings_of
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.traced.split import host_memory_warning
-from hpc_fl.strategies import Strategy
+from hpc_fl.strategies import DiLoCo, FedAvg, Strategy
 from hpc_fl.training.executors.batched import VmapExecutor
-from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 from hpc_fl.training.rounding import FLOAT32_ADVICE, SIXTEEN_BITS
-
-
-def describe_run(context: RunContext) -> dict[str, str]:
-    """Return short descriptions of the run's data, model and methods, by topic."""
-    config = context.config
-    choice = context.executor_choice
-    return {
-        **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
-        "data": str(context.parties),
-        "partition": _describe_partition(context),
-        "model": type(context.model.module).__name__ if context.own_model else config.model.name,
-        **_describe_loss(context),
-        "strategy": config.strategy.name,
-        "codec": _describe_codec(context),
-        **({} if config.exchange.secure is None else {"aggregation": "secure"}),
-        **_describe_split(context),
-        "executor": f"{choice.name} ({choice.reason})",
-        **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
-        "transport": context.transport.name,
-        "device": ", ".join(map(str, context.model.devices)),
-        "threads": str(torch.get_num_threads()),
-    }
-
-
-def header_of(context: RunContext, facts: Mapping[str, str]) -> dict[str, str]:
-    """Shorten a run's ``facts`` to what its user can act on. The report and the log have all of them."""
-    threads = torch.get_num_threads()
-    header = {
-        **facts,
-        "codec": _describe_codec(context, brief=True),
-        "executor": context.executor_choice.name,
-        "device": f"{facts['device']}, {threads} thread{'' if threads == 1 else 's'}",
-    }
-    hidden = {"placement", "threads"}
-    if header["codec"] == "identity":
-        hidden.add("codec")
-    if header["executor"] == LoopExecutor.name:
-        hidden.add("executor")
-    if context.world.size == 1:
-        hidden.add("transport")
-    return {topic: text for topic, text in header.items() if topic not in hidden}
-
-
-def _describe_partition(context: RunContext) -> str:
-    if context.config.data.local and context.parties.linked is None:
-        return "each rank's own"
-    if NAMED_PARTIES in (context.parties.facts or {}):
-        return "as given"
-    return str(context.config.partition.name)
-
-
-def _describe_loss(context: RunContext) -> dict[str, str]:
-    if context.config.training.loss != "auto" or not context.config.calls_model:
-        return {}
-    return {"loss": loss_name(context.work.loss)}
-
-
-def _describe_split(context: RunContext) -> dict[str, str]:
-    if context.stages is None or context.config.parallel.total == 1:
-        return {}
-    return {"split": context.stages.describe()}
-
-
-def _describe_codec(context: RunContext, *, brief: bool = False) -> str:
-    name = short_name(context.config.exchange.codec)
-    if codec_is_idle(context.config, context.transport.size):
-        return f"{name} (encodes nothing on one rank)"
-    of_encoding = context.compression.remarks()
-    if brief:
-        of_encoding = [remark for remark in of_encoding if "step-ahead" not in remark]
-    remarks = "; ".join(filter(None, [*of_encoding, context.why_codec.removeprefix(f"{name}: ")]))
-    return f"{name} ({remarks})" if remarks else name
-
-
-def _describe_topology(schedule: Schedule, config: Config) -> str:
-    if config.exchange.compresses:  # The gap bounds only uncompressed mixing.
-        return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g})"
-    rounds = schedule.rounds_to_consensus()
-    promise = "no promise of consensus" if rounds is None else f"1/1000 of the distance in {rounds} rounds"
-    return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g}, {promise})"
 
 
 def run_notices(context: RunContext) -> Iterator[str]:
@@ -133,7 +49,7 @@ def run_notices(context: RunContext) -> Iterator[str]:
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
-    yield from _on_streaming(config)
+    yield from _on_streaming(context.algorithm)
     if config.training.local is not None and keeps_metrics_private(config):
         yield "training.local: only the loss is recorded, because other metrics would describe single parties"
     if config.evaluate.estimate and not config.estimates_mean:
@@ -227,11 +143,9 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
         yield from context.stages.notices(context.model)
 
 
-def _on_streaming(config: Config) -> Iterator[str]:
-    if config.mode is Mode.GOSSIP:
-        return
-    strategy = make_strategy(config)
-    if streams(strategy) and type(strategy).hook is not Strategy.hook:
+def _on_streaming(algorithm: Algorithm) -> Iterator[str]:
+    strategy = algorithm.strategy
+    if algorithm.streams and type(strategy).hook is not Strategy.hook:
         yield (
             f"warning: streaming does not call the hook of {type(strategy).__name__}, so local steps get no "
             "correction, such as FedProx's term. If they need one, use fragments: 1 and delay: 0."
@@ -265,15 +179,14 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
 def _on_exchange(context: RunContext) -> Iterator[str]:
     exchange = context.config.exchange
     strategy = context.config.strategy
-    if codec_is_idle(context.config, context.transport.size):
+    if context.algorithm.is_codec_idle:
         yield (
             f"one rank: nothing is sent, so {short_name(exchange.codec)} encodes nothing and this run is "
             "dense. Start more ranks with -n 2, or encode each party's update with "
             "exchange.collective=allgather."
         )
-    starts_ahead = context.compression.starts_ahead
-    yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)
-    yield from top_k_notices(context.config, context.transport.size)
+    yield from accuracy_warnings(context.config, context.algorithm)
+    yield from top_k_notices(context.config, context.algorithm)
 
     updates = context.config.expected_updates
     rule = exchange.aggregator
@@ -293,9 +206,47 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
     if strategy.spec.family != "gossip":
         yield f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
     yield from context.schedule.notes
-    yield from gossip_notices(context.exchange_context(), context.schedule)
+    algorithm = context.algorithm
+    codec = algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
+    run, choice = choose_gossip(
+        context.config, algorithm.decentralised, codec, context.model.shared, context.schedule
+    )
+    for text in warnings_of(run, choice, measures_mixing=True):
+        yield f"warning: {text}"
     if exchange.method == "squeeze":
         yield (
             "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "
             "consensus on a static topology."
+        )
+
+
+def accuracy_warnings(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield a warning for the kinds of run that lose over 3 points in ``benchmarks.compression``."""
+    delay = algorithm.delay
+    if not delay.is_long:
+        return
+    name = config.strategy.name
+    if config.exchange.codec.rotates and algorithm.strategy.is_of_family("outer_optimizer"):
+        name = (
+            DiLoCo.name if has_outer_momentum(algorithm.strategy) else FedAvg.name
+        )  # also for a user's subclass
+    starts_ahead = algorithm.compression.starts_ahead
+    for text in delay.accuracy_warnings(
+        name, local_is_adaptive=is_adaptive(config), rounds=config.rounds, starts_ahead=starts_ahead
+    ):
+        yield f"warning: exchange.codec: {text}"
+
+
+def top_k_notices(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield a notice for top-k under local Adam, with which a few of the panel's drawn runs are ruined.
+
+    It is no warning, because most such runs end well.
+    """
+    codec = config.exchange.codec.name
+    optimizer = config.training.optimizer.name
+    steps_with_adam = optimizer in ("Adam", "AdamW") and not config.strategy.spec.gradient_only
+    if codec in ("topk", "qtopk") and steps_with_adam and not algorithm.is_codec_idle:
+        yield (
+            f"{codec} with local {optimizer} can end far worse than a dense run, and nothing shows it. "
+            "Compare a short run with exchange.codec=fourbit."
         )

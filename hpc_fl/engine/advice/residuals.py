@@ -3,8 +3,6 @@
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
-from hpc_fl.engine.assemble.parts import make_strategy
-from hpc_fl.engine.plan.paired import paired_buffers
 from hpc_fl.errors import ConfigError
 
 
@@ -14,9 +12,8 @@ def residual_advice(buffers: RunBuffers, nodes: int) -> str:
     if 2 * residual_bytes <= sum(buffers.checkpoint_bytes(nodes)):
         return ""
     sentences = [f"Error-feedback residuals take about {format_bytes(residual_bytes)} of each checkpoint."]
-    config = buffers.config
     # Paired buffers need the residual of each rank, whatever the keys say.
-    if paired_buffers(config, make_strategy(config)):
+    if buffers.algorithm.paired:
         return sentences[0]
     if _can_do_without_feedback(buffers):
         sentences.append("With several local steps a round, exchange.error_feedback=false removes them.")

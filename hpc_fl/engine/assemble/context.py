@@ -1,13 +1,15 @@
 """Builds the objects that a run needs on one rank, apart from its rounds.
 
-Every setting that the configuration leaves open, such as ``auto``, is resolved here.
+:mod:`hpc_fl.engine.plan.resolve` lists the steps that lead from the configuration ``asked`` to the final one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import ceil
+from typing import Any
 
 from torch import nn
 
@@ -31,7 +33,6 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
@@ -41,35 +42,34 @@ from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
-from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.attributes import check_attributes
-from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
 from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
-from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
+from hpc_fl.engine.assemble.parts import make_cohort, make_schedule, read_data
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
-from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
+from hpc_fl.engine.assemble.privacy import as_trial, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.ambiguity import require_one_reading
-from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
+from hpc_fl.engine.assemble.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.group_memory import with_group_size
-from hpc_fl.engine.assemble.training.loss import output_notices
 from hpc_fl.engine.assemble.training.work import (
     make_work,
+    measure_speeds,
     require_usable_groups,
     steps_per_party,
-    with_speeds,
 )
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
-from hpc_fl.engine.plan.compression import CompressionPlan
+from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.components import has_parameter, make_components
+from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord
@@ -91,6 +91,7 @@ class RunContext:
     Attributes:
         config: The resolved configuration. It names the number of parties, the codec, the executor and the
             threads that were chosen, so that a resumed run is bitwise identical.
+        algorithm: The decisions about the strategy and the compression.
         world: All ranks of the run.
         transport: The ranks that exchange updates with this one. This is ``world``, unless a party has
             several ranks. It then holds the ranks that have the same part of the model.
@@ -103,7 +104,6 @@ class RunContext:
         executor: Trains the hosted parties.
         executor_choice: The executor's name, and the reason for it.
         own_model: Whether the user passed a model factory instead of ``config.model``.
-        why_codec: Why ``exchange.codec: auto`` chose its codec, or an empty string.
         schedule: The mixing matrices of a gossip run, or None for a run with a global model.
         online: Reloads the data under ``data.online``.
         stages: The split of the model over devices or ranks, or None.
@@ -114,20 +114,18 @@ class RunContext:
         counts: Counts events in transforms, such as clipped updates.
         build_fallback: Why a split model was first built whole in host memory, or None.
         min_sites: The fewest contributing ranks that a site's policy demands.
-        model_notices: Warnings from the model's trial passes.
         before: What a resumed run keeps from its beginning.
         identity: Describes the model, so that a resumed run can recognise it.
         continues: Whether the run continues from a checkpoint or a commit, and not from the model as built.
         training_placement: Whether each cohort is divided among the ranks, and if not, why.
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
-        compression: The encoding, and whether parties start ahead.
         checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
-        checkpoint_advice: What a warning about disk space says about the residuals, or "".
         scorer: Scores models with the user's evaluation function, if the run has one.
         own_callbacks: Whether the user has passed callbacks on this rank.
     """
 
     config: Config
+    algorithm: Algorithm
     world: Transport
     transport: Transport
     party: Transport | None
@@ -139,7 +137,6 @@ class RunContext:
     executor: Executor
     executor_choice: auto.ExecutorChoice
     own_model: bool
-    why_codec: str
     schedule: Schedule | None
     online: Online
     stages: Stages | None
@@ -150,17 +147,14 @@ class RunContext:
     counts: Ledger = field(default_factory=Ledger)
     build_fallback: str | None = None
     min_sites: int = 0
-    model_notices: tuple[str, ...] = ()
     before: ResumeInfo = NEW_RUN
     identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
     continues: bool = False
     training_placement: TrainingPlacement = field(default_factory=TrainingPlacement)
     own_hooks: bool = False
-    compression: CompressionPlan = field(default_factory=CompressionPlan)
     checkpoint_bytes: tuple[int, int] = (0, 0)
     scorer: FunctionScorer | None = None
     own_callbacks: bool = False
-    checkpoint_advice: str = ""
 
     @property
     def has_accuracy(self) -> bool:
@@ -183,6 +177,7 @@ class RunContext:
         """Return the part of the run that exchanges and their transforms are built from."""
         return ExchangeContext(
             config=self.config,
+            algorithm=self.algorithm,
             model=self.model,
             transport=self.transport,
             placement=self.parties.placement,
@@ -197,7 +192,13 @@ class RunContext:
         )
 
 
-def make_context(
+def make_context(asked: Config, world: Transport, spans: Spans, **arguments: Any) -> RunContext:
+    """Return only the context of :func:`assemble_run`, for a caller that gives no advice."""
+    context, _ = assemble_run(asked, world, spans, **arguments)
+    return context
+
+
+def assemble_run(
     asked: Config,
     world: Transport,
     spans: Spans,
@@ -215,7 +216,7 @@ def make_context(
     own_schedule: ScheduleSection | None = None,
     callbacks: Sequence[Callback] = (),
     on_built: Callable[[BuiltModule], None] = lambda _: None,
-) -> RunContext:
+) -> tuple[RunContext, PlacedModel]:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
     Args:
@@ -238,7 +239,7 @@ def make_context(
         on_built: May change the module's values, before all ranks get those of rank 0.
 
     Returns:
-        The context, with the resolved configuration.
+        The context, and the placed model. The latter holds the trial's outputs, so a run should not keep it.
 
     Raises:
         ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
@@ -246,8 +247,9 @@ def make_context(
     """
     if not before.resumed:
         require_clear_settings(asked)
-        # A resumed run keeps its collective, whose residuals are in the checkpoint.
-        asked = with_own_codec_collective(asked, world.size)
+    components = make_components(asked)
+    if not before.resumed:  # A resumed run keeps its collective, whose residuals are in the checkpoint.
+        asked = with_collective(asked, components, world.size)
     if asked.mode is Mode.VERTICAL and not before.resumed:  # The sites would first compare their ids.
         require_guarantee(asked, [VERTICAL_NO_BOUND])
     transport, party = divide_ranks(asked, world)
@@ -270,15 +272,14 @@ def make_context(
         require_usable_data(asked, opened, own_model=own_model)
         if not asked.data.local:  # Rank 0's settings count.
             asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
-    parties = make_parties(
-        asked, opened, transport, device, placement, before, unset=unset, own_model=own_model
-    )
+    parties_of = partial(make_parties, asked, unset=unset, own_model=own_model, components=components)
+    parties = parties_of(opened, transport, device, placement, before)
     try:
         if not before.resumed:
             require_guarantee(asked, parties.unbounded)
 
         # 2. Build the module.
-        built = module_for_parties(asked, model, parties, world, kept, before)
+        built = module_for_parties(asked, components, model, parties, world, kept, before)
         on_built(built)
 
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
@@ -286,16 +287,7 @@ def make_context(
         if takes_float64(built.module) and parties.recipe is None and parties.linked is None:
             parties.close()
             float64 = True
-            parties = make_parties(
-                asked,
-                with_float64_inputs(opened),
-                transport,
-                device,
-                placement,
-                before,
-                unset=unset,
-                own_model=own_model,
-            )
+            parties = parties_of(with_float64_inputs(opened), transport, device, placement, before)
         if not before.resumed:
             _require_precision(asked, opened.name, parties, world, float64=float64)
         del opened  # The parties hold what they need, so the rest of the data can be freed.
@@ -303,7 +295,9 @@ def make_context(
         # 3. Put the model on its devices, and build the local training.
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
-            placed = place_model(asked, built, parties, world, transport, party, before, callbacks)
+            placed = place_model(
+                asked, components, built, parties, world, transport, party, before, callbacks
+            )
             context = _with_training(placed, read, world, transport, party, spans, given)
         if evaluate is not None:
             context = replace(context, scorer=_make_scorer(context, evaluate))
@@ -311,7 +305,7 @@ def make_context(
     except BaseException:
         parties.close()
         raise
-    return replace(context, min_sites=min_sites, before=before)
+    return replace(context, min_sites=min_sites, before=before), placed
 
 
 def _require_precision(
@@ -373,7 +367,7 @@ def data_reader(
 
 @dataclass(frozen=True)
 class _FromPython:
-    """The user's arguments on this rank besides the configuration; see :func:`make_context`."""
+    """The user's arguments on this rank besides the configuration; see :func:`assemble_run`."""
 
     own_model: bool
     local: LocalFunction | None
@@ -397,10 +391,16 @@ def _with_training(
     """Add the cohort, the local work and the executor to a placed model."""
     parties = placed.parties
     flat = placed.flat
+    algorithm = placed.algorithm
     record = PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
     schedule = make_schedule(
-        placed.config, transport, parties.placement, parties.node_names, resumed=placed.before.resumed
+        placed.config,
+        algorithm.decentralised,
+        transport,
+        parties.placement,
+        parties.node_names,
+        resumed=placed.before.resumed,
     )
     # Record each reason for which no epsilon holds in this run.
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
@@ -420,7 +420,7 @@ def _with_training(
         kept_attributes = check_attributes(placed, transport, accepted)
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
     training_placement, store = place_training(
-        config, parties, flat, work, given.callbacks, transport, kept_attributes
+        config, algorithm.strategy, parties, flat, work, given.callbacks, transport, kept_attributes
     )
     executors = ExecutorContext(
         config=config,
@@ -445,6 +445,7 @@ def _with_training(
     nodes = ceil(world.size / world.local_size)
     return RunContext(
         config=config,
+        algorithm=algorithm,
         world=world,
         transport=transport,
         party=party,
@@ -462,22 +463,13 @@ def _with_training(
         training_placement=training_placement,
         own_hooks=given.own_hooks,
         own_callbacks=bool(given.callbacks),
-        compression=placed.buffers.compression,
         checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
-        checkpoint_advice=residual_advice(placed.buffers, nodes),
-        why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,
         online=Online(config, read, parties, transport, flat.device, after_reload, record),
         stages=placed.stages,
         spans=spans,
         build_fallback=placed.built.fallback,
-        model_notices=(
-            *placed.built.warnings,
-            *first_call_notices(placed.built),
-            *changing_frozen_notices(flat.changing_frozen),
-            *output_notices(config, placed.built.trial, work.loss),
-        ),
     )
 
 
@@ -495,16 +487,17 @@ def _plan_training(
     built = placed.built
     stages = placed.stages
 
-    work = make_work(config, built.trial, parties, transport, given.schedule)
+    work = make_work(config, placed.algorithm.strategy, built.trial, parties, transport, given.schedule)
     require_one_reading(config, built, work.loss, parties, transport, placed.before)
     work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
-    if config.training.steps_by is not None and config.training.speeds is None:
-        config = with_speeds(config, flat, parties, work, transport)
-        work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))
+    speeds = config.training.speeds
+    if config.training.steps_by is not None and speeds is None:
+        speeds = measure_speeds(flat, parties, work, transport)
+        work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training.steps, speeds)))
     require_separable_loss(config, flat, work.loss, parties.dataset)
 
-    config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
+    multiplier = noise_multiplier(config, work, parties.sizes, cohort, record, transport)
     choice = choose_executor(
         config,
         flat,
@@ -516,10 +509,4 @@ def _plan_training(
         split=stages is not None,
         own_hooks=given.own_hooks,
     )
-    return _with_executor(config, choice), work, choice
-
-
-def _with_executor(config: Config, choice: auto.ExecutorChoice) -> Config:
-    training = config.training.model_copy(update={"executor": choice.name})
-    comm = config.comm.model_copy(update={"threads": choice.threads or config.comm.threads})
-    return config.model_copy(update={"training": training, "comm": comm})
+    return with_training(config, speeds, multiplier, choice), work, choice

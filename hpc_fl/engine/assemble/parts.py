@@ -1,13 +1,10 @@
-"""Build the data, strategy, cohort and topology that a configuration names."""
+"""Build the data, cohort and topology that a configuration names."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
-from inspect import signature
-from types import ModuleType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,13 +16,12 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import FromFile
-from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
-from hpc_fl.config.section import Custom, Named
+from hpc_fl.config.section import Named
 from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.engine.assemble.data.data_privacy import split_rule
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.components import component
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
 from hpc_fl.gossip.blocks import period_edges
@@ -55,37 +51,6 @@ _PERIODIC: Final[dict[str, Callable[..., list[Int64Array]]]] = {
     "one_peer_hypercube": one_peer_hypercube_edges,
 }
 """The functions that return the edges of each round of a periodic topology."""
-_RUN_ARGUMENTS: Final = ("round_", "columns")
-"""The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
-
-
-def has_parameter(function: Callable[..., Any], name: str) -> bool:
-    """Return whether ``function`` has a parameter called ``name``."""
-    try:
-        return name in signature(function).parameters
-    except ValueError:  # A function written in C may have no signature.
-        return False
-
-
-def component(section: Named, key_path: str, home: ModuleType | None = None, **run: Any) -> partial[Any]:
-    """Return the factory of the component that a configuration section names, with its options bound.
-
-    Args:
-        section: Names the user's own function, a class of this package, or a function of ``home``.
-        key_path: The section's configuration key, for error messages.
-        home: The module of the built-in functions, if the section names no class.
-        **run: Values of the run, each passed only to a factory that has a parameter of that name. A user's
-            function can get only ``round_`` and ``columns``.
-    """
-    if isinstance(section, Custom):
-        function = import_function(section.name, f"{key_path}.name")
-        passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and has_parameter(function, name)}
-        return partial(function, **passed | section.args)
-
-    factory = load_built_in(section.made_by) if section.made_by else getattr(home, section.name)
-    parameters = signature(factory).parameters
-    accepted = {name: run[name] for name in run.keys() & parameters.keys()}
-    return partial(factory, **accepted | section.options())
 
 
 def read_data(
@@ -125,55 +90,6 @@ def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.A
 def make_dataset(config: Config) -> data.Dataset:
     """Return the configured data as one data set that can be partitioned over the parties."""
     return data.as_dataset(read_data(config))
-
-
-def make_strategy(config: Config) -> strategies.Strategy:
-    """Build the configured strategy of a run with a global model.
-
-    Raises:
-        ConfigError: If the user's own strategy is not a :class:`Strategy`.
-    """
-    optimizer = config.training.optimizer.name
-    strategy: strategies.Strategy = component(config.strategy, "strategy", optimizer=optimizer)()
-    _require_strategy_type(
-        strategy, strategies.Strategy, config.strategy, "exchange.topology, which it is for"
-    )
-    return strategy
-
-
-def streams(strategy: strategies.Strategy) -> bool:
-    """Return whether a strategy streams fragments. The configuration cannot know that of a user's DiLoCo."""
-    outer = cast(strategies.DiLoCo, strategy)
-    return strategy.is_of_family("outer_optimizer") and bool(outer.fragments > 1 or outer.delay)
-
-
-def personal_patterns(config: Config) -> tuple[str, ...]:
-    """Return the name patterns of the personal parameters, which each party keeps for itself."""
-    of_strategy = () if config.exchange.topology is not None else make_strategy(config).personal
-    return of_strategy or config.training.personal
-
-
-def make_decentralised(config: Config) -> strategies.Decentralised:
-    """Build the configured strategy of a gossip run. ``fedavg`` becomes D-PSGD.
-
-    Raises:
-        ConfigError: If the user's own strategy is not a :class:`Decentralised`.
-    """
-    if config.strategy.spec.family not in ("gossip", "custom"):
-        return strategies.DPSGD()  # The configuration allows only plain fedavg here.
-    strategy: strategies.Decentralised = component(config.strategy, "strategy")()
-    _require_strategy_type(strategy, strategies.Decentralised, config.strategy, "no exchange.topology")
-    return strategy
-
-
-def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
-    """Raise ConfigError unless a user's strategy is a ``kind``. ``instead`` is advice for the other kind."""
-    if isinstance(section, Custom) and not isinstance(strategy, kind):
-        is_other_kind = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
-        raise ConfigError(
-            f"strategy.name: {section.name} makes a {type(strategy).__name__}; expected "
-            + (instead if is_other_kind else f"a subclass of hpc_fl.strategies.{kind.__name__}")
-        )
 
 
 def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
@@ -224,6 +140,7 @@ def pick_device(name: str, local_rank: int) -> torch.device:
 
 def make_schedule(
     config: Config,
+    strategy: strategies.Decentralised,
     transport: Transport,
     placement: Placement,
     names: Sequence[str] = (),
@@ -234,6 +151,7 @@ def make_schedule(
 
     Args:
         config: The run's configuration.
+        strategy: The gossip strategy, which decides the kind of weights.
         transport: The ranks that host parties.
         placement: Each rank's party ids.
         names: The parties' names by id, if a graph's named nodes are to be matched to them.
@@ -246,7 +164,8 @@ def make_schedule(
         return None
     section = config.exchange.topology
     try:
-        return _schedule(config, _topology(section, config, transport, placement, resumed=resumed), names)
+        graphs = _topology(section, config, transport, placement, resumed=resumed)
+        return _schedule(config, strategy, graphs, names)
     except TopologyError as error:
         if isinstance(section, FromFile) and section.directed is None:
             # A file is directed by default only if the run can use it that way.
@@ -254,11 +173,13 @@ def make_schedule(
                 undirected = topology.from_file(
                     section.path, directed=False, size=config.parties, limited=not resumed
                 )
-                return _schedule(config, undirected, names)
+                return _schedule(config, strategy, undirected, names)
         raise ConfigError(f"exchange.topology: {error}") from error
 
 
-def graph_edges(config: Config, names: Sequence[str], *, resumed: bool = False) -> Iterator[Int64Array]:
+def graph_edges(
+    config: Config, strategy: strategies.Decentralised, names: Sequence[str], *, resumed: bool = False
+) -> Iterator[Int64Array]:
     """Yield the edges of each round of a topology without groups. See :func:`make_schedule` for the errors.
 
     This avoids the mixing matrices, which take minutes on a large graph that may then not fit into memory.
@@ -270,7 +191,7 @@ def graph_edges(config: Config, names: Sequence[str], *, resumed: bool = False) 
             yield from _PERIODIC[section.name](config.parties, **section.options())
         elif not isinstance(section, FromFile):
             yield from period_edges(_for_parties(config, _topology(section, config, solo(), ()), names))
-        elif schedule := make_schedule(config, solo(), (), names, resumed=resumed):
+        elif schedule := make_schedule(config, strategy, solo(), (), names, resumed=resumed):
             # The weights decide a file's direction.
             yield from period_edges(schedule)
     except TopologyError as error:
@@ -292,9 +213,10 @@ def _for_parties(config: Config, graphs: topology.Topology, names: Sequence[str]
     return matched_by_name(graphs, names)
 
 
-def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Schedule:
+def _schedule(
+    config: Config, strategy: strategies.Decentralised, graphs: topology.Topology, names: Sequence[str]
+) -> topology.Schedule:
     graphs = _for_parties(config, graphs, names)
-    strategy = make_decentralised(config)
     weights = config.exchange.gossip.weights
     try:
         schedule = strategies.schedule_of(

@@ -16,11 +16,9 @@ from hpc_fl.checkpoint.identity import ModelIdentity
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config import Config, make_config
+from hpc_fl.config import Config
 from hpc_fl.config.accept import FIRST_CALL, how_to_accept
-from hpc_fl.config.compatibility import check_party_counts
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.advice.host_copies import passes_through_host
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
@@ -39,10 +37,12 @@ from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
 from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
-from hpc_fl.engine.plan.auto_codec import measured_choice
-from hpc_fl.engine.plan.compression import plan_compression
+from hpc_fl.engine.plan.algorithm import Algorithm, plan_algorithm
+from hpc_fl.engine.plan.collective import passes_through_host
+from hpc_fl.engine.plan.components import Components
+from hpc_fl.engine.plan.resolve import with_codec, with_parties, with_split
 from hpc_fl.engine.plan.step_ahead import watching_hook
-from hpc_fl.errors import ConfigError, ModelError, few
+from hpc_fl.errors import ModelError, few
 from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
 from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import room_for_residents
@@ -53,7 +53,7 @@ class PlacedModel:
     """The model on its devices, with the configuration and the parties as placing it has left them."""
 
     config: Config
-    why_codec: str
+    algorithm: Algorithm
     parties: Parties
     built: BuiltModule
     flat: FlatModel
@@ -65,6 +65,7 @@ class PlacedModel:
 
 def module_for_parties(
     asked: Config,
+    components: Components,
     model: Callable[[], nn.Module] | None,
     parties: Parties,
     world: Transport,
@@ -84,6 +85,7 @@ def module_for_parties(
         parties.dataset,
         device,
         model,
+        components.personal,
         deferred=is_distributed(asked, workers),
         sharded=workers is not None and workers.sharded,
         room=None if workers is None else room_for_residents(workers, declare(world, MACHINE)),
@@ -105,11 +107,12 @@ def module_for_parties(
     built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:
         kept.keep_frozen(built)
-    return built if asked.training.local is None else trained_by_function(asked, built, before.tensors)
+    return built if asked.training.local is None else trained_by_function(built, before.tensors)
 
 
 def place_model(
     asked: Config,
+    components: Components,
     built: BuiltModule,
     parties: Parties,
     world: Transport,
@@ -118,17 +121,20 @@ def place_model(
     before: ResumeInfo,
     callbacks: Sequence[Callback],
 ) -> PlacedModel:
-    """Plan the compression, check that the model fits, and put it whole or split on this rank's devices."""
+    """Plan the algorithm, check that the model fits, and put it whole or split on this rank's devices."""
     workers = make_workers(asked, world.local_rank)
     device = main_device(asked, world.local_rank)
-    config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
+    counted = with_parties(asked, len(parties.sizes))
+    config, why_codec = with_codec(counted, built.shared_shapes, declare(world, SPEED))
     hook = partial(watching_hook, callbacks, transport)
-    compression = plan_compression(config, transport.size, built.module, watching_hook=hook)
+    algorithm = plan_algorithm(
+        config, components, transport.size, built.module, why_codec=why_codec, watching_hook=hook
+    )
 
     hosted = len(parties.store.party_ids)
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
     through_host = passes_through_host(config, transport)
-    buffers = RunBuffers(config, built, device, hosted, transport.size, compression, own_hooks, through_host)
+    buffers = RunBuffers(config, built, device, hosted, transport.size, algorithm, own_hooks, through_host)
     footprint = buffers.footprint()
     if workers is None:  # The model stays whole on one device.
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
@@ -144,12 +150,11 @@ def place_model(
             flat, stages = planned.place(everyone, party)
         parties = _data_on(parties, flat.device)
         if config.parallel.total > 1:
-            parallel = config.parallel.model_copy(update=stages.settings())
-            config = config.model_copy(update={"parallel": parallel})
+            config = with_split(config, stages.settings())
 
     require_writable(flat.state_dict())
     identity = ModelIdentity.of(flat, party)
-    return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, buffers)
+    return PlacedModel(config, algorithm, parties, built, flat, stages, identity, before, buffers)
 
 
 def _data_on(parties: Parties, device: torch.device) -> Parties:
@@ -159,23 +164,3 @@ def _data_on(parties: Parties, device: torch.device) -> Parties:
     store = parties.store.to(device)
     judged = store if parties.judged is parties.store else parties.judged.to(device)
     return replace(parties, store=store, judged=judged)
-
-
-def _with_parties_and_codec(
-    asked: Config, parties: Parties, shapes: tuple[tuple[int, ...], ...], transport: Transport
-) -> tuple[Config, str]:
-    """Fill in the number of parties, and resolve the codec ``auto`` by a short measurement of the network.
-
-    Return the new configuration and the reason for the codec.
-    """
-    counted = asked.model_copy(update={"parties": len(parties.sizes)})
-    tree = counted.model_dump(mode="json")
-    why = ""
-    if asked.exchange.codec.name == "auto":
-        choice = measured_choice(counted, shapes, declare(transport, SPEED))
-        tree["exchange"]["codec"] = {"name": choice.codec, **choice.options}
-        why = choice.why
-    config = make_config(tree)
-    if problem := next(check_party_counts(config), None):
-        raise ConfigError(problem)
-    return config, why

@@ -22,7 +22,7 @@ from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.callbacks.privacy_store import AccountStore
 from hpc_fl.engine.rundir import RunDir
-from hpc_fl.errors import CheckpointError, ConfigError, few
+from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.models.trials.undo import trial
 from hpc_fl.privacy.account import Account, scale_calls, without_sampling
 from hpc_fl.privacy.model_guard import EARLIER_EPSILONS, ModelGuard, OnLeak
@@ -96,16 +96,6 @@ def as_trial(model: FlatModel, guard: ModelGuard | None) -> Iterator[None]:
     """Undo what the block's passes do to a placed model. In a run with noise, ``guard`` checks the result."""
     with nullcontext() if guard is None else guard.trial(), trial(model.module):
         yield
-
-
-def first_call_notices(built: BuiltModule) -> Iterator[str]:
-    """Yield a warning if the model initialises itself from a batch, which a run with noise makes up."""
-    if names := built.findings.first_call:
-        yield (
-            f"warning: the model sets {few(sorted(names))} in its first call, which must not see private "
-            "rows. Existing tensors keep their initial values, and new ones come from made-up samples. To "
-            "initialise them from data, call the model on public data in the function that builds it."
-        )
 
 
 def make_privacy_callback(

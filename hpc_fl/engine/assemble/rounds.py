@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, Final, cast
 
+from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
@@ -14,18 +15,16 @@ from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
-from hpc_fl.engine.advice.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
-from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
+from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.models import lean
-from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy, streams
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
@@ -47,13 +46,13 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.model_checks import ModelChecks
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
-from hpc_fl.engine.plan.delay import codec_is_idle
-from hpc_fl.engine.plan.step_ahead import start_ahead
+from hpc_fl.engine.plan.components import make_decentralised, make_strategy
+from hpc_fl.engine.plan.gossip import choose_gossip, recorded_choice
 from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.exchange import Exchange, PayloadExchange
+from hpc_fl.exchange import Exchange, PayloadExchange, ReducedExchange
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
 from hpc_fl.exchange.robust.consensus import RobustConsensusEvaluator
@@ -73,6 +72,9 @@ from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoc
 from hpc_fl.training.objectives.objective import reads_batches
 from hpc_fl.training.seeding import Stream
 
+_GUARDED_GROWTH: Final = 4.0
+"""Starting ahead ends the oscillations that hardly grow, so the guard waits for a run that diverges."""
+
 
 def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None) -> Rounds:
     """Build the rounds of the configured mode. Every rank must call this.
@@ -88,8 +90,6 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         ConfigError: If the configuration does not fit the model, the data or the ranks.
     """
     rounds = _of_mode(context, make_metrics(context, metrics))
-    if context.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
-        warn_of_full_link(context.exchange_context(), prints=context.world.rank == 0)
 
     # Declare the state that parties will carry. The accountant must know it before the first round.
     context.parties.register_state(rounds.registry)
@@ -154,13 +154,13 @@ def _measures_noise(context: RunContext) -> bool:
     """Return whether a run with a global model measures the noise of rotated 1-bit."""
     config = context.config
     obstacles = (
-        codec_is_idle(config, context.transport.size),
+        context.algorithm.is_codec_idle,
         is_private(config) or config.exchange.secure is not None or config.data.local,
         config.mode.trains_in_background,  # That thread draws from the generators meanwhile.
         context.party is not None,  # A rank that failed would leave the other ranks of its party waiting.
         context.model.shared != context.model.trainable,  # The global model lacks the personal parameters.
     )
-    return config.evaluate.codec_noise and context.compression.codec.rotates and not any(obstacles)
+    return config.evaluate.codec_noise and context.algorithm.compression.codec.rotates and not any(obstacles)
 
 
 def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
@@ -168,8 +168,8 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
         return make_vertical(context, _common_arguments(context, measured))
     if context.config.mode is Mode.GOSSIP:
         return _gossip(context, measured)
-    strategy = make_strategy(context.config)
-    if streams(strategy):
+    strategy = make_strategy(context.config)  # A new instance, on which the set-up has left no state.
+    if context.algorithm.streams:
         return _streaming(context, cast(DiLoCo, strategy), measured)
     return _global_model(context, strategy, measured)
 
@@ -208,7 +208,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         config, model.device, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )
     exchange_context = replace(context.exchange_context(), opened=opened, is_lean=is_lean)
-    exchange = make_exchange(exchange_context, strategy, context.compression)
+    exchange = make_exchange(exchange_context, strategy)
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
@@ -220,7 +220,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["local_models"] = exchange.encoders["update"]
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
-    if context.compression.starts_ahead:
+    if context.algorithm.compression.starts_ahead:
         arguments |= _step_ahead_arguments(context, exchange, is_lean=is_lean)
     if strategy.whole_gradient:  # The strategy needs each party's gradient over all its samples.
         if not config.calls_model:
@@ -269,13 +269,17 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
 
 
 def _step_ahead_arguments(context: RunContext, exchange: Exchange, *, is_lean: bool) -> dict[str, Any]:
-    """Return the arguments with which :class:`GlobalModelRounds` starts ahead (collective)."""
+    """Return the arguments with which the rounds start ahead, and relax the exchange's guard (collective)."""
     in_place = is_lean and type(context.executor) is LoopExecutor
     if context.config.exchange.levels == 2:  # The ranks of a node must gather their residual equally often.
         in_place = bool(allgather_integers(exchange.transport, int(in_place)).all())
+    assert isinstance(exchange, ReducedExchange)
+    if exchange.guard is not None:
+        exchange.guard.growth = _GUARDED_GROWTH
+        exchange.guard.is_bounded = False
     return {
-        "ahead_by": start_ahead(exchange),
-        "shift": context.compression.shift,
+        "ahead_by": compressed_part(exchange.reductions["update"]),
+        "shift": context.algorithm.compression.shift,
         "starts_in_place": in_place,
     }
 
@@ -312,6 +316,8 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
     # Only a method that takes a damped step may mix too little, and needs the probe that measures it.
     takes_full_step = exchange.mixers[MODEL].method in ("dense", "direct", "clipped", "pairwise")
+    codec = context.algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
+    run, choice = choose_gossip(context.config, strategy, codec, context.model.shared, context.schedule)
     return GossipRounds(
         samples=context.parties.sizes,
         work=context.work,
@@ -321,7 +327,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         own_test=evaluator.own_test,
         initial_scores=evaluator.initial,
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
-        choice=recorded_choice(exchange_context, context.schedule),
+        choice=recorded_choice(context.config, strategy, run, choice),
         probe=None if takes_full_step else MixingProbe(transport, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context, context.model.shared_segments),
         **_common_arguments(context, metrics),
@@ -347,7 +353,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     fragments = [
         Fragment(
             slice(part[0].start, part[-1].stop),
-            make_exchange(context.exchange_context(), strategy, context.compression, part),
+            make_exchange(context.exchange_context(), strategy, part),
         )
         for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]

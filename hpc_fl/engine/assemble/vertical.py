@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -62,11 +61,9 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
 
     require_packages()
     context.record.no_bound(VERTICAL_NO_BOUND)
-    *earlier, clip, _ = config.exchange.transforms  # The last one is the noise.
-    exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
-    without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))
+    clip = config.exchange.transforms[-2]  # The last one is the noise.
     event = Event("sample", noise.multiplier, "replace_one")
-    earlier_transforms = make_transforms(without_noise, segments)
+    earlier_transforms = make_transforms(context, segments, before_noise=True)
     mechanism = GaussianMechanism(clip.options()["norm"], event, context.record)
     return earlier_transforms, mechanism
 

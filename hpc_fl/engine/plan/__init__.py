@@ -1,1 +1,5 @@
-"""Decides how a run trains and communicates."""
+"""Decides how a run trains and communicates, and returns frozen values from which ``assemble`` builds it.
+
+``components`` constructs the strategy and a user's codec before the data are read. ``algorithm`` completes
+the decisions once the model is known. ``resolve`` writes what a resumed run must keep into the configuration.
+"""

@@ -7,28 +7,26 @@ The configuration's validators have already chosen the encoding:
 - ``RunSchema._unrotated_signs`` in :mod:`hpc_fl.config.schema` replaces the rotation of 1-bit by plain blocks
   under gossip, robust aggregation or pruning.
 
-The codec ``auto`` is resolved in :mod:`hpc_fl.engine.plan.auto_codec`. The plan changes the
-encoding only to drop the rotation where an embedding's padding row cannot be sent as float32. The exchange,
-the run's header and the memory plan all read the result.
+The codec ``auto`` is resolved in :mod:`hpc_fl.engine.plan.auto_codec`. The plan changes the encoding only to
+drop the rotation where an embedding's padding row cannot be sent as float32.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from torch import nn
 
 from hpc_fl.compression.defaults import describe_signs
+from hpc_fl.compression.specs import Spec
 from hpc_fl.config import Config
-from hpc_fl.config.codecs import SECTIONS, CodecSection
+from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.modes import Mode
-from hpc_fl.engine.assemble.exchanges.codec import declared_codec
-from hpc_fl.engine.assemble.parts import make_strategy
-from hpc_fl.engine.plan.delay import codec_is_idle, has_outer_momentum, is_adaptive
+from hpc_fl.core.flat import personal_names
+from hpc_fl.engine.plan.components import Components
+from hpc_fl.engine.plan.delay import has_outer_momentum, is_adaptive
 from hpc_fl.engine.plan.exact import default_exact, named_exact, padding_rows
-from hpc_fl.engine.plan.paired import tracked_buffers
-from hpc_fl.engine.plan.step_ahead import why_no_step_ahead
 from hpc_fl.errors import few
 from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
 
@@ -47,8 +45,8 @@ class CompressionPlan:
         unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
     """
 
-    configured: CodecSection = field(default_factory=SECTIONS["identity"])
-    why_not_ahead: str | None = "there is no codec"
+    configured: CodecSection
+    why_not_ahead: str | None
     shift: Shift = USUAL_SHIFT
     bounds_extrapolation: bool = False
     exact: frozenset[str] = frozenset()
@@ -87,47 +85,40 @@ class CompressionPlan:
 
 def plan_compression(
     config: Config,
-    ranks: int,
-    module: nn.Module | None = None,
+    components: Components,
+    module: nn.Module | None,
     *,
-    watching_hook: Callable[[], str | None] = lambda: None,
+    why_not_ahead: str | None,
+    codec: Spec,
+    is_codec_idle: bool,
+    is_tracked: bool,
 ) -> CompressionPlan:
-    """Decide how a run compresses.
-
-    Args:
-        config: The configuration, whose codec is no longer ``auto``.
-        ranks: The number of ranks that exchange updates.
-        module: The whole model, which may be deferred. With None, no parameter is treated apart.
-        watching_hook: Returns the name of a callback's hook that relies on parties starting from the global
-            model. It is called only if nothing else decides, so that it may communicate.
-
-    Raises:
-        ConfigError: If ``exchange.exact`` does not fit the model or the strategy.
-    """
-    why_not_ahead = why_no_step_ahead(config, ranks)
-    if why_not_ahead is None and (hook := watching_hook()):
-        why_not_ahead = f"a callback has {hook}"
+    """Decide how far parties start ahead, and what bypasses the codec. ``Algorithm`` explains the inputs."""
     plan = CompressionPlan(config.exchange.codec, why_not_ahead)
 
     # A rotating codec under an adaptive local optimiser and DiLoCo's momentum gets a longer shift.
     rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
-    if rotates_ahead and is_adaptive(config) and has_outer_momentum(config):
+    if rotates_ahead and is_adaptive(config) and has_outer_momentum(components.strategy):
         # The long shift and the extrapolation both make up for the delay. In full, they overshoot.
         plan = replace(plan, shift=LONG_SHIFT, bounds_extrapolation=True)
 
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
 
+    personal = personal_names(components.personal, module)
+    trained = {name: param for name, param in module.named_parameters() if param.requires_grad}
+    shared = {name: param for name, param in trained.items() if name not in personal}
     # A server rate that suits a codec's own units would hardly move a tensor that bypasses the codec.
-    suits_codec = declared_codec(config.exchange.codec).keeps_units
-    takes_default = config.exchange.exact is None and suits_codec
-    exact = default_exact(config, module) if takes_default else named_exact(config, module)
-    if config.exchange.compresses and not codec_is_idle(config, ranks):
+    if config.exchange.exact is None and codec.keeps_units:
+        exact = default_exact(config, shared, is_tracked=is_tracked)
+    else:
+        exact = named_exact(config, shared, is_tracked=is_tracked)
+    if config.exchange.compresses and not is_codec_idle:
         plan = replace(plan, exact=exact)
 
-    padding = padding_rows(config, module)
-    if tracked_buffers(config, make_strategy(config)) or config.attack is not None:
-        # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks
+    padding = padding_rows(config, module, shared)
+    if is_tracked or config.attack is not None:
+        # The parties' state and a simulated attack must see all of an update in one buffer. Plain blocks
         # disturb the padding less than a rotation does.
         return replace(plan, unrotated=frozenset(padding))
     return replace(plan, padding=padding)

@@ -4,8 +4,6 @@ from collections.abc import Sequence
 from itertools import compress
 from typing import Final
 
-from hpc_fl.collectives import Compressed
-from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
@@ -14,12 +12,11 @@ from hpc_fl.config import Config
 from hpc_fl.config import options as o
 from hpc_fl.config.compatibility.settings import restricted_settings
 from hpc_fl.config.modes import Mode
-from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
-from hpc_fl.engine.plan.delay import delay_of
-from hpc_fl.exchange import Exchange, ReducedExchange
+from hpc_fl.engine.plan.components import Components
 from hpc_fl.strategies import Strategy
+from hpc_fl.strategies.delay import FeedbackDelay
 
 PLAIN_OPTIONS: Final = (
     o.strategies(lambda spec: spec.steps_ahead)
@@ -39,11 +36,9 @@ PLAIN_OPTIONS: Final = (
 """The options under which training starts ahead. No privacy option is among them, because a rank's residual
 holds other parties' data, and none that runs the user's code, which is promised the global model.
 """
-_GUARDED_GROWTH: Final = 4.0
-"""Starting ahead ends the swings that hardly grow, so the guard waits for a run that blows up."""
 
 
-def why_no_step_ahead(config: Config, ranks: int) -> str | None:
+def why_no_step_ahead(config: Config, components: Components, delay: FeedbackDelay) -> str | None:
     """Return why a run's options rule out step-ahead error feedback, or None if they allow it.
 
     The first reason that applies is returned. It completes the report's "no step-ahead, because ...".
@@ -52,12 +47,7 @@ def why_no_step_ahead(config: Config, ranks: int) -> str | None:
     if config.mode is not Mode.SYNCHRONOUS:
         return f"of {config.mode} mode"
 
-    # These calls may build a user's codec or strategy. Every rank makes them, whichever reason applies.
-    delay = delay_of(config, ranks)
-    is_rotated = exchange.codec.spec.rotates_by_round
-    unlisted_options = _unlisted_options(config)
-    strategy_streams = streams(make_strategy(config))
-
+    unlisted_options = _unlisted_options(config, components.strategy)
     reason: str | None = None
     if exchange.delay_compensation is False:
         reason = "exchange.delay_compensation is false"
@@ -65,11 +55,11 @@ def why_no_step_ahead(config: Config, ranks: int) -> str | None:
         reason = "of data.local"
     elif unlisted_options:
         reason = f"of {unlisted_options[0]}"
-    elif strategy_streams:
+    elif components.streams:
         reason = "the strategy streams"
     elif exchange.carrier not in ("sharded", "sparse"):
         reason = f"of the {exchange.carrier} collective"
-    elif exchange.carrier == "sharded" and not is_rotated:
+    elif exchange.carrier == "sharded" and not exchange.codec.spec.rotates_by_round:
         reason = "the codec does not rotate"
     elif not delay.has_residuals:
         reason = "there is no error feedback"
@@ -78,11 +68,11 @@ def why_no_step_ahead(config: Config, ranks: int) -> str | None:
     return reason
 
 
-def _unlisted_options(config: Config) -> list[str]:
+def _unlisted_options(config: Config, strategy: Strategy) -> list[str]:
     """Return the options that are set and not allowed. A user's strategy may declare ``steps_ahead``."""
     # Search only the Strategy classes. What a built-in one declares stands in its specification, a base class
     # that is no Strategy, and does not count for a user's subclass.
-    namespaces = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
+    namespaces = (vars(kind) for kind in type(strategy).__mro__ if issubclass(kind, Strategy))
     declares = next((members["steps_ahead"] for members in namespaces if "steps_ahead" in members), False)
     allowed = PLAIN_OPTIONS | {"strategy=custom"} if declares else PLAIN_OPTIONS
     return [setting.option for setting in restricted_settings(config) if setting.option not in allowed]
@@ -93,16 +83,7 @@ def watching_hook(callbacks: Sequence[Callback], transport: Transport) -> str | 
 
     Every rank must call this, because often only rank 0 has a callback.
     """
-    watchers = [callback for callback in callbacks if not getattr(callback, "allows_step_ahead", False)]
-    counts = [len(implemented_hooks(watchers, [hook])) for hook in TRAINING_HOOKS]
+    observers = [callback for callback in callbacks if not getattr(callback, "allows_step_ahead", False)]
+    counts = [len(implemented_hooks(observers, [hook])) for hook in TRAINING_HOOKS]
     on_any_rank = allgather_integers(declare(transport, UPDATES), *counts).sum(axis=0)
     return next(compress(TRAINING_HOOKS, on_any_rank.tolist()), None)
-
-
-def start_ahead(exchange: Exchange) -> Compressed:
-    """Return the reduction by whose residual the parties start ahead, and relax the exchange's guard."""
-    assert isinstance(exchange, ReducedExchange)
-    if exchange.guard is not None:
-        exchange.guard.growth = _GUARDED_GROWTH
-        exchange.guard.is_bounded = False
-    return compressed_part(exchange.reductions["update"])

@@ -25,7 +25,7 @@ from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.torch.addresses import is_loopback
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
+from hpc_fl.config.compatibility.elastic import require_recoverable
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data import Dataset
 from hpc_fl.elastic.loop import Attempt, run_elastic
@@ -35,7 +35,6 @@ from hpc_fl.elastic.membership.worker import StoreMembership
 from hpc_fl.elastic.replicas import Replicas
 from hpc_fl.elastic.rescue import write_rescue
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.assemble.parts import make_decentralised
 from hpc_fl.engine.callbacks.base import PartyPlacement
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.recovery import ElasticSession
@@ -61,7 +60,9 @@ def train_under_ulfm(request: Request, transport: Transport, signals: StopSignal
                 "train --elastic -n N, or hpc-fl run --elastic for a script. On one machine, mpirun "
                 "--with-ft ulfm works too."
             )
-        _require_recoverable(request, ulfm=transport.size > 1 or request.config.comm.transport != "torch")
+        require_recoverable(
+            request.config, ulfm=transport.size > 1 or request.config.comm.transport != "torch"
+        )
     worker = _Worker(request, signals)
     with suppress(Exception):  # The first session meets the same error, and reports it once for all ranks.
         worker.opened = open_lasting_data(request.config, request.dataset)
@@ -75,7 +76,7 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
     """
     config = request.config
     worker = _Worker(request, signals or StopSignals())
-    _require_recoverable(request, ulfm=False)
+    require_recoverable(config, ulfm=False)
     if config.data.local and ticket.slot is None and request.run_dir is None:
         raise ConfigError(
             "--join: under data.local, a site keeps its parties' state in its own folder. Give that folder "
@@ -102,13 +103,6 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
         if signals is None:
             membership.leaving = lambda: received.requested
         return worker.train(membership)
-
-
-def _require_recoverable(request: Request, *, ulfm: bool) -> None:
-    config = request.config
-    require_recoverable(config, ulfm=ulfm)
-    if config.exchange.topology is not None and make_decentralised(config).pairwise:  # a strategy of the user
-        raise ConfigError(f"--elastic: {rank_per_party_problem(config)}")
 
 
 class _Worker:

@@ -14,11 +14,10 @@ from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config, make_config
-from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.data import DataLike
 from hpc_fl.engine.addons.run_hooks import run_hooks
-from hpc_fl.engine.assemble.training.function import with_functions_from_python
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
+from hpc_fl.engine.plan.resolve import with_arguments
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
@@ -109,7 +108,9 @@ def train(
         ```
     """
     ticket = _ticket(join, spare=spare)
-    config = _complete_config(config, ticket, local, evaluate, elastic=elastic or join is not None)
+    if config is None and ticket and ticket.config:
+        config = make_config(ticket.config)
+    config = with_arguments(config or load_config(), local, evaluate, elastic=elastic or join is not None)
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)
@@ -160,25 +161,6 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
             result = run_sessions(make, signals)
         transport.close()
     return result
-
-
-def _complete_config(
-    config: Config | None,
-    ticket: Ticket | None,
-    local: LocalFunction | None,
-    evaluate: EvaluationFunction | None,
-    *,
-    elastic: bool,
-) -> Config:
-    """Return the configuration, or its default, with what the other arguments of ``train`` imply."""
-    if config is None and ticket and ticket.config:
-        config = make_config(ticket.config)
-    config = config or load_config()
-    config = with_functions_from_python(config, local, evaluate)
-    if elastic or config.elastic.enabled:
-        return config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
-    require_no_elastic_settings(config)
-    return config
 
 
 def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:

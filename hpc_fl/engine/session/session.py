@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from pathlib import Path
 
 import torch
@@ -35,10 +36,15 @@ from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.rescue import remove_rescues
-from hpc_fl.engine.advice.notices import cluster_notices, describe_run, header_of, run_notices
+from hpc_fl.engine.advice.header import describe_run, header_of
+from hpc_fl.engine.advice.link_saving import warn_of_full_link
+from hpc_fl.engine.advice.model import model_notices
+from hpc_fl.engine.advice.notices import cluster_notices, run_notices
+from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
-from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble import make_rounds
+from hpc_fl.engine.assemble.context import assemble_run
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
@@ -164,7 +170,7 @@ class Session:
                 dataset = elastic.opened
 
             # 3. Build the parties' data, the model and the local training.
-            self.context = make_context(
+            self.context, placed = assemble_run(
                 agreed,
                 transport,
                 Spans(self._trace),
@@ -185,6 +191,10 @@ class Session:
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
+            self._model_notices = list(model_notices(placed, self.context.work.loss))
+            nodes = ceil(transport.size / transport.local_size)
+            self._disk_advice = residual_advice(placed.buffers, nodes)
+            del placed  # The trial's outputs may be large.
 
             # 4. Build the round loop, ``self.federation``.
             self._build(metrics, given, elastic, resume=resume)
@@ -312,11 +322,17 @@ class Session:
         if context.config.student is not None:
             self._student = Student.of(context, context.config.student)
         if not recovery.repeated:
-            self._notes += [*run_notices(context), *context.model_notices]
+            self._notes += [*run_notices(context), *self._model_notices]
             self._notes += cluster_notices(context)
 
         storage = open_storage(
-            context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
+            context,
+            agreement.first.path,
+            agreement.own_folder,
+            self.note,
+            recovery,
+            self._disk_advice,
+            resume=resume,
         )
         if self._is_start and not recovery.repeated:
             require_no_loss(storage, context, resume=resume)
@@ -334,6 +350,7 @@ class Session:
                 context.scorer.resume(initial)
 
         rounds = make_rounds(context, metrics)
+        warn_of_full_link(context)
         if not recovery.repeated:
             self._notes += [*evaluation_notices(context), *own_model_notices(context, rounds.own_test)]
             self._notes += metric_notices(rounds.metrics)

@@ -47,6 +47,7 @@ def open_storage(
     local: Path,
     note: Callable[[str], None],
     recovery: Recovery,
+    advice: str,
     *,
     resume: bool,
 ) -> Storage:
@@ -58,6 +59,7 @@ def open_storage(
         local: The folder that this rank uses if it cannot see ``first``, and always under ``data.local``.
         note: Receives notices for the user.
         recovery: Has any state that is newer than the checkpoints.
+        advice: What a warning about disk space adds.
         resume: Whether to read the newest checkpoint.
     """
     transport = declare(context.world, FOLDERS)
@@ -74,7 +76,6 @@ def open_storage(
         is_unwritten = context.config.checkpoint.frozen and not resume
         estimate = _further_bytes(context, folder, same_folder.size)
         unwritten = frozen if is_unwritten else 0
-        advice = context.checkpoint_advice
         require_space(path, checkpoint_bytes, keep, transport, note, unwritten, estimate, advice)
 
     store = CheckpointStore(folder.checkpoints, keep, warn=note)

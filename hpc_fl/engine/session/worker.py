@@ -68,7 +68,7 @@ def model_facts(
         return {}
     # A joiner learns which GPU is free only when it is admitted.
     device = torch.device("cpu") if joins else main_device(config, 0)
-    module = make_module(config, opened, device, model).module
+    module = make_module(config, opened, device, model, personal=()).module
     return {"model's layout": describe_tensors(module.state_dict())}
 
 

@@ -13,7 +13,7 @@ from torch.utils.data import default_collate
 import hpc_fl
 from hpc_fl import from_torch
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.advice.notices import describe_run
+from hpc_fl.engine.advice.header import describe_run
 from hpc_fl.errors import DataError, ModelError
 
 TEST = Points(7, 50)

@@ -14,9 +14,9 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.placement import why_parties_stay
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.engine.advice.notices import describe_run
+from hpc_fl.engine.advice.header import describe_run
 from hpc_fl.engine.assemble.data import moving
-from hpc_fl.engine.assemble.training.function import with_functions_from_python
+from hpc_fl.engine.plan.resolve import with_arguments
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies import FedAvg
@@ -101,7 +101,7 @@ def configured(move=None, training=None, comm=None, **changes):
 
 def train(folder, ranks=3, model=LINEAR, data=pooled, callbacks=(), local=None, **changes):
     """Return the header's rule and the final state. Only rank 0 has the callbacks."""
-    config = with_functions_from_python(configured(**changes), local, None)
+    config = with_arguments(configured(**changes), local, None)
 
     def work(transport):
         given = {"model": model, "dataset": data(), "callbacks": () if transport.rank else callbacks}

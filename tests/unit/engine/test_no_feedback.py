@@ -10,6 +10,7 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.collectives.residual import Residual
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir
@@ -68,7 +69,7 @@ def test_no_residual_is_allocated(levels, tmp_path, monkeypatch):
     ids=str,
 )
 def test_the_plan_names_only_the_keys_that_suit_the_run(changes, named):
-    line = MemoryPlan(config(**KEYS | {"parties": 16} | changes), 16).describe_checkpoints()
+    line = residual_advice(MemoryPlan(config(**KEYS | {"parties": 16} | changes), 16).buffers, nodes=16)
     assert "residuals take about" in line
     assert [key for key in (TURN_OFF, TWO_LEVELS) if key in line] == named
 
@@ -76,7 +77,7 @@ def test_the_plan_names_only_the_keys_that_suit_the_run(changes, named):
 @pytest.mark.parametrize(("exchange", "ranks"), [(FOURBIT, 1), (NO_FEEDBACK, 4), ({}, 4)], ids=str)
 def test_the_plan_is_silent_where_residuals_are_not_most_of_a_checkpoint(exchange, ranks):
     plan = MemoryPlan(config(**KEYS | {"exchange": exchange}), ranks)
-    assert "residuals" not in plan.describe_checkpoints()
+    assert not residual_advice(plan.buffers, nodes=ranks)
 
 
 def test_the_plan_says_that_it_lacks_the_residuals_of_a_codec_that_is_not_chosen_yet():

@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 import torch
 from laws.training_laws import config
+from support.plans import algorithm_of
 from torch import nn
 
 import hpc_fl
 from benchmarks.compression.tasks import Case, final_score
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.errors import ConfigError
 
 CLIP = {"name": "clip", "norm": 0.01}
@@ -120,7 +120,7 @@ def test_a_huge_exact_update_adds_no_noise_to_its_neighbours(collective, tmp_pat
 )
 def test_the_default_is_the_small_tensors_with_another_rate(groups, exchange, expected):
     asked = config(exchange={"codec": "qtopk"} | exchange, training=grouped(groups))
-    assert plan_compression(asked, 2, model()).exact == expected
+    assert algorithm_of(asked, 2, model()).compression.exact == expected
 
 
 @pytest.mark.every_case
@@ -145,7 +145,7 @@ def test_a_run_that_cannot_support_the_key_refuses_it_and_has_no_default(exchang
     def exact(patterns):
         section = {"codec": "onebit", "exact": patterns} | exchange
         asked = config(exchange=section, training=grouped({"0.bias": {"lr": 0.5}}), **keys)
-        return plan_compression(asked, 2, model()).exact
+        return algorithm_of(asked, 2, model()).compression.exact
 
     assert exact(None) == exact([]) == set()
     with pytest.raises(ConfigError, match=r"exchange\.exact"):

@@ -6,7 +6,9 @@ A unit is a folder or a file directly under hpc_fl/. Imports inside functions, u
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from graphlib import TopologicalSorter
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +38,8 @@ ADD_ONS: Final = {"sites": {"cli"}, "tables": {"cli", "sites"}}
 """The units that may import each add-on. The engine has only the loader in engine/addons."""
 IMPORTABLE_BY_ALL: Final = "errors"
 NOT_INSTALLED: Final = "benchmarks"
+SET_UP: Final = ("plan", "assemble", "advice")
+"""The steps of the engine's set-up. None imports a later one."""
 
 
 def breaches(package: Path) -> list[str]:
@@ -132,12 +136,13 @@ def test_the_architectures_diagram_shows_the_enforced_layers() -> None:
     assert shown_layers == [set(layer) for layer in reversed(LAYERS)]
 
 
-def test_modules_have_no_import_cycle() -> None:
-    """Also not inside functions or under TYPE_CHECKING: a file can be read after those that it imports."""
+@cache
+def _imports() -> dict[str, set[str]]:
+    """Return the modules that each module imports."""
     paths = [*PACKAGE.rglob("*.py"), *(PACKAGE.parent / NOT_INSTALLED).rglob("*.py")]
     files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in paths}
     modules = {".".join(name.parts): path for name, path in files.items() if name.stem != "__init__"}
-    imports = {
+    return {
         module: {
             known
             for node in ast.walk(ast.parse(path.read_text()))
@@ -147,7 +152,50 @@ def test_modules_have_no_import_cycle() -> None:
         }
         for module, path in modules.items()
     }
-    TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
+
+
+def test_modules_have_no_import_cycle() -> None:
+    """Also not inside functions or under TYPE_CHECKING: a file can be read after those that it imports."""
+    TopologicalSorter(_imports()).prepare()  # raises CycleError, which names the circle
+
+
+def against_set_up_order(package: Path) -> list[str]:
+    """Return each import by a step of the engine's set-up of a later step."""
+    found = []
+    for number, step in enumerate(SET_UP):
+        later = tuple(f"hpc_fl.engine.{name}." for name in SET_UP[number + 1 :])
+        for path in sorted((package / "engine" / step).rglob("*.py")):
+            folder = list(path.relative_to(package.parent).parent.parts)
+            for node in ast.walk(ast.parse(path.read_text())):
+                names = [name for name in _imported(node, folder) if f"{name}.".startswith(later)]
+                found += [f"{path.relative_to(package)} imports {name}" for name in names]
+    return found
+
+
+def test_the_engine_decides_then_builds_then_advises() -> None:
+    assert all((PACKAGE / "engine" / step).is_dir() for step in SET_UP)
+    assert against_set_up_order(PACKAGE) == []
+
+
+@pytest.mark.parametrize(("step", "later"), list(combinations(SET_UP, 2)))
+def test_no_step_of_the_set_up_reaches_a_later_one_through_other_modules(step: str, later: str) -> None:
+    imports = _imports()
+    reached = {module for module in imports if module.startswith(f"hpc_fl.engine.{step}.")}
+    while further := set().union(*(imports[module] for module in reached)) - reached:
+        reached |= further
+    assert not [module for module in reached if module.startswith(f"hpc_fl.engine.{later}.")]
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("plan/delay.py", "from hpc_fl.engine.assemble import RunContext"),
+        ("plan/delay.py", "from hpc_fl.engine import advice"),
+        ("assemble/models/memory.py", "def f():\n    from ...advice.residuals import residual_advice"),
+    ],
+)
+def test_an_import_of_a_later_step_is_found(tmp_path: Path, file: str, text: str) -> None:
+    assert len(against_set_up_order(_tree(tmp_path, {f"engine/{file}": text}))) == 1
 
 
 UNITS = {

@@ -17,6 +17,7 @@ from hpc_fl.gossip import topology as t
 from hpc_fl.gossip.steps import stable_step_factor
 from hpc_fl.gossip.topology import Schedule, matrix, spectrum
 from hpc_fl.parallel import capacity
+from hpc_fl.strategies import DPSGD
 
 N = 64
 LOPSIDED = t.Graph(N, frozenset([*((i, (i + 1) % N) for i in range(N)), (0, 9), (20, 3)]))
@@ -84,7 +85,7 @@ periodic = pytest.mark.parametrize(
 def test_placement_and_the_memory_check_see_the_edges_of_the_real_graph(name, size):
     config = make_config({"parties": size, "exchange": {"topology": name}})
     graphs = getattr(t, name)(size)
-    found = [set(map(tuple, edges.T.tolist())) for edges in graph_edges(config, ())]
+    found = [set(map(tuple, edges.T.tolist())) for edges in graph_edges(config, DPSGD(), ())]
     assert found == [graphs.graph(round_).edges for round_ in range(graphs.period)]
     assert graph_period(config) == graphs.period
 

@@ -8,12 +8,13 @@ import pytest
 import torch
 from laws.interfaces import INTERFACES, linear, unequal_features
 from laws.training_laws import config, params_of, run
+from support.plans import algorithm_of
 
 import hpc_fl
 from benchmarks.compression import compare, compare_with_unrotated
 from benchmarks.compression.tasks import TASKS, Case, score_and_alarm
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.engine.plan.delay import accuracy_warnings
+from hpc_fl.engine.advice.notices import accuracy_warnings
 from hpc_fl.strategies.momentum import momentum_step
 
 
@@ -149,8 +150,10 @@ def test_only_the_kinds_of_run_that_lose_accuracy_warn(strategy, optimizer, code
     training = {"optimizer": {"name": optimizer}}
     exchange = {"codec": codec}
     asked = config(strategy=strategy, training=training, exchange=exchange, rounds=rounds)
-    assert [str(advice) in one for one in accuracy_warnings(asked, 4)] == [True] * (advice is not None)
-    assert not list(accuracy_warnings(asked, 1)), "one rank encodes nothing"
+    assert [str(advice) in one for one in accuracy_warnings(asked, algorithm_of(asked, 4))] == [True] * (
+        advice is not None
+    )
+    assert not list(accuracy_warnings(asked, algorithm_of(asked, 1))), "one rank encodes nothing"
 
 
 def test_the_warning_is_among_the_first_events(tmp_path):

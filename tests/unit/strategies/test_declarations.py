@@ -11,13 +11,13 @@ import pytest
 import torch
 from laws import interfaces
 from laws.training_laws import config
+from support.plans import algorithm_of
 
 import hpc_fl
 from hpc_fl import optimizers
 from hpc_fl.collectives.plan import prefers_two_levels
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Codec, OneBit, TopK
-from hpc_fl.engine.plan.compression import plan_compression
 from hpc_fl.errors import ConfigError
 from hpc_fl.horovod.compressors import Encoding
 from hpc_fl.optimizers.parties.settings import strategy_of
@@ -149,7 +149,9 @@ class Ahead(FedAvgM):
 @pytest.mark.parametrize(("kind", "is_ahead"), [("Inherits", False), ("FedAvgM", False), ("Ahead", True)])
 def test_a_users_strategy_starts_from_the_global_model_unless_it_declares_otherwise(kind, is_ahead):
     assert (
-        plan_compression(config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2).starts_ahead
+        algorithm_of(
+            config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2
+        ).compression.starts_ahead
         == is_ahead
     )
 

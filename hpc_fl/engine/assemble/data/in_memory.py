@@ -16,7 +16,6 @@ from hpc_fl.core.forward import Labelled, ModelCall
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import BatchSource, Source
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.errors import ConfigError, TraceError
 from hpc_fl.strategies import Distil, Strategy
 
@@ -32,10 +31,9 @@ def options_needing_tensors(config: Config) -> list[str]:
     )
 
 
-def options_needing_random_access(config: Config) -> list[str]:
+def options_needing_random_access(config: Config, strategy: Strategy) -> list[str]:
     """Return the configured options that read all of a party's samples or chosen ones, unlike a stream."""
     training = config.training
-    strategy = _strategy(config)
     return _chosen(
         {
             "training.dp": training.dp is not None,
@@ -73,6 +71,7 @@ def _why_batches_untraceable(source: Source) -> str | None:
 
 def require_supported_batches(
     config: Config,
+    strategy: Strategy,
     example: Batch,
     call: ModelCall,
     *,
@@ -84,13 +83,13 @@ def require_supported_batches(
 
     Args:
         config: The configuration.
+        strategy: The server's strategy.
         example: A batch of the training data.
         call: How the model takes a batch.
         collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
         classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
         ends_in_softmax: Whether the model returns the probabilities of classes.
     """
-    strategy = _strategy(config)
     inputs = example.inputs
     distilling = _chosen(
         {"strategy: distil": strategy.is_of_family("distillation"), "student": bool(config.student)}
@@ -127,7 +126,3 @@ def _chosen(options: Mapping[str, bool]) -> list[str]:
 
 def _solver(config: Config) -> str | None:
     return None if config.training.solver is None else config.training.solver.name
-
-
-def _strategy(config: Config) -> Strategy:
-    return make_strategy(config) if config.exchange.topology is None else Strategy()

@@ -20,11 +20,11 @@ from hpc_fl.config.placement import needs_consent, why_parties_stay
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import implemented_hooks
 from hpc_fl.engine.rounds.visits import state_that_training_reads
 from hpc_fl.errors import ConfigError
+from hpc_fl.strategies import Strategy
 from hpc_fl.training.division import Division
 from hpc_fl.training.executor import LocalWork
 
@@ -57,6 +57,7 @@ class TrainingPlacement:
 
 def place_training(
     config: Config,
+    strategy: Strategy,
     parties: Parties,
     model: FlatModel,
     work: LocalWork,
@@ -76,7 +77,7 @@ def place_training(
     """
     obstacle = why_parties_stay(config)
     if obstacle is None:  # Often only rank 0 has a callback.
-        obstacle = local_obstacle(config, parties, model, callbacks)
+        obstacle = local_obstacle(config, strategy, parties, model, callbacks)
         if obstacle is None and kept_attributes:
             obstacle = f"each party keeps its own {kept_attributes[0]}"
         by_rank = allgather_json(transport, obstacle)
@@ -99,14 +100,18 @@ def place_training(
 
 
 def local_obstacle(
-    config: Config, parties: Parties, model: FlatModel | None, callbacks: Sequence[Callback]
+    config: Config,
+    strategy: Strategy,
+    parties: Parties,
+    model: FlatModel | None,
+    callbacks: Sequence[Callback],
 ) -> str | None:
     """Return why this rank's data, model, strategy or callbacks keep parties at home, or None."""
     if parties.everyone is None:
         return parties.why_unreadable
     if model is not None and (kept := state_that_training_reads(model)):
         return f"each party keeps its own {kept[0]}"
-    strategy = make_strategy(config)  # The configuration cannot know the base class of a user's strategy.
+    # The configuration cannot know the base class of a user's strategy.
     if strategy.paired or strategy.is_of_family("outer_optimizer", "distillation", "ensemble"):
         return f"{type(strategy).__name__} ties parties to ranks"
     return None if config.comm.move_parties else _doubt(parties, callbacks)

@@ -21,7 +21,7 @@ from hpc_fl.data.precision import Blurred
 from hpc_fl.data.source import BatchSource, Int64Array, float_label_advice
 from hpc_fl.data.stores.streams import StreamStore
 from hpc_fl.engine.assemble.data.stores import Stores
-from hpc_fl.engine.assemble.parts import component
+from hpc_fl.engine.plan.components import component
 from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.errors import DataError, few
 from hpc_fl.training.seeding import Stream

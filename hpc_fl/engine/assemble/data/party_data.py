@@ -62,6 +62,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import pooling_warnings, with_sites_as_parties
 from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
 from hpc_fl.engine.assemble.parts import empty_batch, read_data
+from hpc_fl.engine.plan.components import Components, make_components
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.exchange.robust.attack import mislabelled
@@ -91,6 +92,7 @@ def make_parties(
     unset: Sequence[str] = (),
     *,
     own_model: bool = False,
+    components: Components | None = None,
 ) -> Parties:
     """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
 
@@ -104,6 +106,7 @@ def make_parties(
         stores: The builder of an earlier reading's stores, whose data loader and choices are kept.
         unset: Which of ``partition`` and ``parties`` the user has left to their defaults.
         own_model: Whether the model is the user's, which gets the features of a table of numbers as they are.
+        components: The run's strategy and codec. None constructs them.
 
     Returns:
         The parties.
@@ -114,7 +117,9 @@ def make_parties(
     """
     if is_private(config) and not before.legacy_split:
         opened = _with_at_least_two_classes(opened)
-    stores = stores or Stores(config, opened.loading, declare(transport, PARTY_METADATA), device)
+    if stores is None:
+        components = components or make_components(config)
+        stores = Stores(config, components, opened.loading, declare(transport, PARTY_METADATA), device)
     loaded = _load_parties(config, opened, transport, stores, placement, before, unset, own_model=own_model)
     require_splittable_batches(config, loaded.dataset.train)
     if has_soft_labels(loaded.dataset.train) and isinstance(loaded.judged, OnDemandStore):
@@ -231,7 +236,9 @@ def _load_parties(
     # ``tested`` is None, or the source and the partition of the parties' own test samples.
     partition, tested = _with_party_tests(config, dataset, partition)
     names = () if config.exchange.topology is None else natural_names(config, dataset)
-    placement = placement or place_parties(config, partition.sizes, names, transport, before)
+    placement = placement or place_parties(
+        config, stores.components, partition.sizes, names, transport, before
+    )
 
     # Load the samples of this rank's parties.
     hosted = placement[transport.rank]
@@ -308,7 +315,7 @@ def _named_parties(
 
     # Parties of unknown sizes are placed as if they were equally large.
     loads = named.sizes or [1] * len(named.names)
-    placement = placement or place_parties(config, loads, named.names, transport, before)
+    placement = placement or place_parties(config, stores.components, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
     doubts: tuple[str, ...] = ()
     differ = splits_differ(named, transport)

@@ -13,12 +13,15 @@ from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.parts import graph_edges
+from hpc_fl.engine.plan.components import Components
+from hpc_fl.engine.plan.resolve import with_parties
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.blocks import with_neighbours_together
 
 
 def place_parties(
     config: Config,
+    components: Components,
     sizes: Sequence[int] | Int64Array,
     names: Sequence[str],
     transport: Transport,
@@ -40,9 +43,8 @@ def place_parties(
         return balanced
 
     names = () if before.unnamed_nodes else names
-    edges = list(
-        graph_edges(config.model_copy(update={"parties": len(sizes)}), names, resumed=before.resumed)
-    )
+    counted = with_parties(config, len(sizes))
+    edges = list(graph_edges(counted, components.decentralised, names, resumed=before.resumed))
     # The ranks that share a party's layers each decide with other peers, and must come to one result.
     machines = host_names(transport) if config.parallel.party_ranks == 1 else [""] * ranks
     return with_neighbours_together(balanced, round_loads(config, sizes), edges, machines)

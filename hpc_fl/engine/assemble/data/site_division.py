@@ -6,12 +6,13 @@ from collections.abc import Collection
 
 import numpy as np
 
-from hpc_fl.config import Config, make_config
+from hpc_fl.config import Config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.data import counts_parties
 from hpc_fl.data import Dataset, LocalData
 from hpc_fl.data.builtin.text import TextSource
 from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.plan.resolve import with_parties
 from hpc_fl.errors import ConfigError
 
 
@@ -55,8 +56,7 @@ def with_sites_as_parties(config: Config, opened: Dataset | LocalData, unset: Co
             "parties: each of the groups would be one party, but their number is computed from the samples, "
             f"without noise. Set partition=natural, and parties to that number. {pooling}"
         )
-    natural = make_config({"partition": "natural"}).partition
-    divided = config.model_copy(update={"partition": natural, "parties": count})
+    divided = with_parties(config, count, natural=True)
     if error := next(check_config(divided, counted=True), None):
         raise ConfigError(f"{error.rstrip('.')}. Each of the {count} {kind} is one party. {pooling}")
     return divided
@@ -77,7 +77,7 @@ def _kind(opened: Dataset | LocalData) -> str:
 
 def _with_counted_parties(config: Config, opened: Dataset | LocalData) -> Config:
     """Set ``parties`` from the data, and raise ConfigError if a setting does not suit that number."""
-    config = config.model_copy(update={"parties": _count(opened) or config.parties})
+    config = with_parties(config, _count(opened) or config.parties)
     if error := next(check_config(config, counted=True), None):
         raise ConfigError(error)
     return config

@@ -32,8 +32,10 @@ from hpc_fl.data.stores.on_demand import OnDemandStore, column_mask
 from hpc_fl.data.stores.streams import StreamSource, StreamStore
 from hpc_fl.engine.assemble.data.in_memory import options_needing_random_access, options_needing_tensors
 from hpc_fl.engine.assemble.parts import make_cohort
+from hpc_fl.engine.plan.components import Components
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.parallel.capacity import free_bytes
+from hpc_fl.strategies import Strategy
 from hpc_fl.training.seeding import Stream
 
 _IN_MEMORY_BYTES: Final = 256 << 20
@@ -68,15 +70,22 @@ class Stores:
     """Builds one rank's stores. All ranks must make the same calls, and get stores of the same kind.
 
     Attributes:
+        components: The run's strategies, which limit how samples are read and parties are placed.
         loader: Reads all stores that are on demand.
         notes: Remarks for the start of the run.
         converts: Whether the run needs converted batches, and not only those that a DataLoader yields.
     """
 
     def __init__(
-        self, config: Config, loading: data.LoaderOptions, transport: Transport, device: torch.device
+        self,
+        config: Config,
+        components: Components,
+        loading: data.LoaderOptions,
+        transport: Transport,
+        device: torch.device,
     ) -> None:
         self._config = config
+        self.components = components
         self._transport = transport
         self.device = device
         if config.mode.trains_in_background:
@@ -266,7 +275,7 @@ class Stores:
     def _allowed(self, role: Role, wanted: _Access, sources: Sequence[data.Source]) -> _Access:
         """Return the access that the run's options allow, or raise ConfigError if the data lack it."""
         if wanted is _Access.SEQUENTIAL:
-            _check_streams(self._config)
+            _check_streams(self._config, self.components.strategy)
         options = ", ".join(_needing_tensors(self._config))
         if not options or wanted is _Access.IN_MEMORY:
             return wanted
@@ -320,14 +329,14 @@ def _needing_tensors(config: Config) -> list[str]:
     return [*options_needing_tensors(config), *(option for option, is_set in data_options.items() if is_set)]
 
 
-def _check_streams(config: Config) -> None:
+def _check_streams(config: Config, strategy: Strategy) -> None:
     """Raise ConfigError unless the configuration suits iterable data sets."""
     if config.training.steps is None or config.training.step_size is None:
         raise ConfigError(
             "training.steps, training.batch_size: an iterable data set has no epochs and no full batch. Set "
             "both to numbers."
         )
-    options = [*_needing_tensors(config), *options_needing_random_access(config)]
+    options = [*_needing_tensors(config), *options_needing_random_access(config, strategy)]
     if config.data.online:
         options.append("data.online")
     options = list(dict.fromkeys(options))

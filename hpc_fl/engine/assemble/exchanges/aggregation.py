@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.assemble.parts import component
+from hpc_fl.engine.plan.components import component
 from hpc_fl.exchange.robust import Aggregator, Bucketing, Mean, SendersMean
 from hpc_fl.exchange.robust.attack import UPDATE_FORGERIES, Attacked
 from hpc_fl.exchange.robust.consensus import MedianLocalBuffers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,24 +25,24 @@ from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
-from hpc_fl.engine.assemble.exchanges.codec import declared_codec, make_codec, uses_feedback
+from hpc_fl.engine.assemble.exchanges.codec import make_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.plan.compression import CompressionPlan
-from hpc_fl.engine.plan.delay import compensation_options
+from hpc_fl.engine.plan.collective import sparse_scheme
+from hpc_fl.engine.plan.delay import is_adaptive, uses_feedback
 from hpc_fl.engine.plan.paired import (
     damping_of,
-    paired_buffers,
     retained_residual,
-    tracked_buffers,
 )
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
 from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
 from hpc_fl.strategies import Strategy
+from hpc_fl.strategies.delay import momentum_of
 
 _UNCOMPRESSED: Final = (STATISTICS, EXACT_ROWS)
 
@@ -55,8 +56,9 @@ class _Request:
     segments: Sequence[Segment]
 
     def codec(self) -> Codec:
-        config = self.context.config
-        return make_codec(config.exchange.codec, self.context.model, config.seed, self.segments)
+        """Build the codec that the plan has for these parameters."""
+        section = self.context.algorithm.compression.codec_of(segment.name for segment in self.segments)
+        return make_codec(section, self.context.model, self.context.config.seed, self.segments)
 
 
 def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
@@ -79,29 +81,23 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {name}: {error}") from error
 
 
-def sparse_scheme(section: ExchangeSection) -> str:
-    """Return the sparse sum's scheme. With one level, no choice may depend on where the ranks run."""
-    return "exact" if section.sparse.scheme == "auto" and section.levels == 1 else section.sparse.scheme
-
-
 def make_exchange(
-    context: ExchangeContext,
-    strategy: Strategy,
-    plan: CompressionPlan,
-    segments: Sequence[Segment] | None = None,
+    context: ExchangeContext, strategy: Strategy, segments: Sequence[Segment] | None = None
 ) -> Exchange:
     """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
 
     Args:
         context: The model and the ranks that the exchange serves.
         strategy: The strategy, which names the buffers that are sent.
-        plan: The encoding, and what bypasses it.
         segments: The consecutive parameters that this exchange covers. None means all shared parameters.
 
     Raises:
         ConfigError: If the configured components do not fit the model or need a missing package.
     """
     context = replace(context, transport=declare(context.transport, UPDATES))
+    config = context.config
+    algorithm = context.algorithm
+    plan = algorithm.compression
     model = context.model
 
     # The strategy names the buffers that are sent. Each is laid out like the covered parameters.
@@ -111,14 +107,7 @@ def make_exchange(
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
 
-    # From here on, the configuration names the codec that the plan has for these parameters.
-    codec = plan.codec_of(segment.name for segment in parameters)
-    section = context.config.exchange.model_copy(update={"codec": codec})
-    config = context.config.model_copy(update={"exchange": section})
-    context = replace(context, config=config)
-
     # Collect the arguments that every kind of exchange takes.
-    tracked = tracked_buffers(config, strategy)
     exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
@@ -127,23 +116,18 @@ def make_exchange(
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
-        "sparse": declared_codec(config.exchange.codec).selects,
+        "sparse": algorithm.codec.selects,
         "exact_rows": exact,
     }
     if context.is_lean:  # The working model's own memory serves as the send buffer.
         options["memory"] = model.values_with_room()
-    if tracked:  # The parties must learn what the server has really applied of these buffers.
-        damping = damping_of(context, parameters)
-        options["tracked"] = tracked
-        damped_buffers = paired_buffers(config, strategy) if damping < 1 else ()
-        options["damping"] = dict.fromkeys(damped_buffers, damping)
-    if config.exchange.secure is None:
-        options |= compensation_options(
-            context,
-            strategy,
-            tracked=bool(paired_buffers(config, strategy)),
-            bounds_extrapolation=plan.bounds_extrapolation,
-        )
+    if algorithm.tracked:  # The parties must learn what the server has really applied of these buffers.
+        codec = algorithm.inspect_codec(parameters, config.seed)
+        damping = damping_of(config, codec, parameters, context.transport.size)
+        options["tracked"] = algorithm.tracked
+        options["damping"] = dict.fromkeys(algorithm.paired if damping < 1 else (), damping)
+    if config.exchange.secure is None and config.exchange.delay_compensation is not False:
+        options |= _delay_compensation(context, strategy)
     if plan.exact:
         options["undelayed"] = exact.hidden
         if plan.exact >= {segment.name for segment in model.shared_segments}:
@@ -159,6 +143,25 @@ def make_exchange(
         float_sum = partial(_float_sum, context)
         return make_private_exchange(context, options, parameters, plain=plain, float_sum=float_sum)
     return plain(options | {"transforms": make_transforms(context, parameters)})
+
+
+def _delay_compensation(context: ExchangeContext, strategy: Strategy) -> dict[str, Any]:
+    """Return the arguments with which an :class:`Exchange` compensates the delay of error feedback."""
+    algorithm = context.algorithm
+    local_is_adaptive = is_adaptive(context.config)
+
+    def warn(text: str) -> None:
+        if context.transport.rank == 0:
+            print_and_log(__name__, logging.WARNING, f"warning: {text}")
+
+    # A guard shrinks the residuals, but paired buffers rely on every residual being sent in full.
+    guard = None if algorithm.paired else algorithm.delay.guard(momentum_of(strategy), warn)
+    if guard:
+        guard.is_bounded = local_is_adaptive
+    lookahead = algorithm.delay.extrapolation(strategy, local_is_adaptive=local_is_adaptive)
+    if algorithm.compression.bounds_extrapolation:
+        lookahead = min(lookahead, strategy.longest_lookahead())
+    return {"lookahead": lookahead, "guard": guard}
 
 
 def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
@@ -199,12 +202,15 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     codec = request.codec()
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
-    _require_levels(context, request.strategy)
+    _require_levels(context)
 
     # Paired buffers are accumulated by both the parties and the server, as in SCAFFOLD, so the parties must
     # account for the codec's error. A single rank encodes nothing, and so has no error.
-    paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
-    retained = retained_residual(context, request.segments) if paired else 1.0
+    paired = context.algorithm.paired if context.transport.size > 1 else ()
+    retained = 1.0
+    if paired:
+        inspected = context.algorithm.inspect_codec(request.segments, context.config.seed)
+        retained = retained_residual(context.config, inspected, request.segments)
     reductions: dict[str, collectives.Reduction] = {}
     for name in options["lengths"]:
         if name in _UNCOMPRESSED:
@@ -224,13 +230,13 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     )
 
 
-def _require_levels(context: ExchangeContext, strategy: Strategy) -> None:
+def _require_levels(context: ExchangeContext) -> None:
     """Raise :class:`ConfigError` if two levels are set, but a node's residual would be misplaced or lost."""
     config = context.config
     got = "exchange.levels: got 2"
     if config.exchange.levels == 1:
         return
-    if paired_buffers(config, strategy):
+    if context.algorithm.paired:
         raise ConfigError(
             f"{got}, but with this strategy and cohort, parties must account for the compression error of "
             "their own rank's message. Remove exchange.levels."

@@ -10,6 +10,7 @@ from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
@@ -22,6 +23,7 @@ class ExchangeContext:
 
     Attributes:
         config: The resolved configuration.
+        algorithm: The decisions about the strategy and the compression.
         model: The model, whose layout gives the lengths and devices of the buffers.
         transport: The ranks that take part.
         placement: The ids of the parties that each rank hosts.
@@ -38,6 +40,7 @@ class ExchangeContext:
     """
 
     config: Config
+    algorithm: Algorithm
     model: FlatModel
     transport: Transport
     placement: tuple[Sequence[int], ...]

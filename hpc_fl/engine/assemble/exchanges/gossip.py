@@ -2,31 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, Identity
-from hpc_fl.config import Config
+from hpc_fl.compression import Identity
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.exchanges.codec import make_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.parts import make_decentralised
+from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.gossip import ClippedMixer, DenseMixer, HierarchicalMixer, Mixer, PairwiseMixer, Placement
-from hpc_fl.gossip.rules import GossipRun
 from hpc_fl.gossip.topology import Schedule
-from hpc_fl.gossip.training import (
-    FEW_STEPS,
-    Choice,
-    TrainingMixers,
-    choose,
-    momentum_lasts,
-    warnings_of,
-)
 from hpc_fl.strategies import MODEL, Decentralised
 from hpc_fl.strategies.decentralised import MASS
 
@@ -76,7 +66,7 @@ def make_gossip_exchange(
 def _mixer_of(
     context: ExchangeContext, strategy: Decentralised, schedule: Schedule, name: str, length: int
 ) -> MakeMixer:
-    """Choose a buffer's mixer. Statistics and single numbers are never encoded."""
+    """Choose a buffer's mixer, with a codec of its own. Statistics and single numbers are never encoded."""
     config = context.config
     section = context.config.exchange
     encoded = length > 1 and name != STATISTICS
@@ -89,73 +79,10 @@ def _mixer_of(
         return DenseMixer
     if strategy.pairwise:
         return partial(PairwiseMixer, seed=config.seed, timeout=config.comm.timeout, waits=False)
-    _, choice = _choice_of(context, schedule, length)
+    _, choice = choose_gossip(config, strategy, codec, length, schedule)
     mixers = choice.models if name == MODEL else choice.others
     # Public copies then reject a user's graph that changes without a period.
     return replace(mixers, period=schedule.period or 1)
-
-
-def _run_of(
-    config: Config, codec: Codec, n: int, schedule: Schedule, *, is_plain_method: bool = False
-) -> GossipRun:
-    """Describe a run for the rules that choose its gossip method.
-
-    ``is_plain_method`` describes it as under ``exchange.gossip.method: lookahead``.
-    ``lasts`` says whether the local optimiser's momentum outlasts a round.
-    """
-    steps = config.training.steps
-    optimizer = config.training.optimizer
-    is_earlier = is_plain_method or config.exchange.gossip.method == "lookahead"
-    if is_earlier:
-        lasts = config.keeps_optimizer and (steps or FEW_STEPS) < FEW_STEPS
-    else:
-        groups = optimizer.options(), *config.training.optimizer_groups.values()
-        is_plain = optimizer.name == "SGD" and not any(group.get("momentum") for group in groups)
-        lasts = momentum_lasts(steps, has_state=config.keeps_optimizer and not is_plain)
-    return GossipRun(codec, n, schedule, make_decentralised(config), lasts, is_earlier)
-
-
-def _configured_choice(config: Config, run: GossipRun) -> Choice:
-    section = config.exchange
-    # The section of a user's codec may have another default than the codec itself.
-    is_default = section.method == next(iter(run.codec.mixed_by), None)
-    method: str = section.gossip.method
-    if method == "auto" and not is_default:
-        method = section.method
-    return choose(run, method, section.gossip.step)
-
-
-def _choice_of(context: ExchangeContext, schedule: Schedule, n: int) -> tuple[GossipRun, Choice]:
-    config = context.config
-    codec = make_codec(config.exchange.codec, context.model, config.seed)
-    run = _run_of(config, codec, n, schedule)
-    return run, _configured_choice(config, run)
-
-
-def configured_mixers(config: Config, codec: Codec, n: int, schedule: Schedule) -> TrainingMixers:
-    """Return the method of a run for its models of n parameters."""
-    return _configured_choice(config, _run_of(config, codec, n, schedule)).models
-
-
-def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, str]:
-    """Return the record's ``gossip_rule``, and also its ``gossip_method`` unless a plain method is equal."""
-    run, choice = _choice_of(context, schedule, context.model.shared)
-    if choice.rule is None or run.n <= 1:
-        return {}
-    # Compare the rule's choice with what a user would get by naming its method.
-    earlier = _run_of(context.config, run.codec, run.n, schedule, is_plain_method=True)
-    plain = choose(earlier, str(choice.models.method), context.config.exchange.gossip.step)
-    has_others = bool(make_decentralised(context.config).travels(run.n))
-    is_plain = plain.models == choice.models and (plain.others == choice.others or not has_others)
-    if is_plain:
-        return {"gossip_rule": choice.rule}
-    return {"gossip_rule": choice.rule, "gossip_method": choice.rule}
-
-
-def gossip_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:
-    """Yield the warnings about the run's strategy, codec and method on its graph."""
-    for text in warnings_of(*_choice_of(context, schedule, context.model.shared), measures_mixing=True):
-        yield f"warning: {text}"
 
 
 def _check_clipping(context: ExchangeContext, strategy: Decentralised, schedule: Schedule) -> None:

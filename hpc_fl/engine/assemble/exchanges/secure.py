@@ -18,7 +18,6 @@ from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
 from hpc_fl.core.flat import STATISTICS, Segment
-from hpc_fl.engine.assemble.exchanges.codec import build_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.errors import ConfigError
@@ -168,7 +167,7 @@ def _shared_indices(
     """Return, by buffer, what chooses the indices that all parties send under ``randomk``."""
     section = context.config.exchange
     # Only the options of the codec are used, so its kernels need not be available.
-    codec = build_codec(section.codec, segments, context.config.seed)
+    codec = context.algorithm.inspect_codec(segments, context.config.seed)
     if section.secure is None or not isinstance(codec, compression.RandomK):
         return {}
     shapes = [segment.shape for segment in segments] if section.secure.elements == "norms" else []

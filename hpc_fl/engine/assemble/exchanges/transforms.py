@@ -15,7 +15,7 @@ from hpc_fl.config.privacy import AdaptiveClipSection
 from hpc_fl.core.flat import Segment
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.parts import component
+from hpc_fl.engine.plan.components import component
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.exchange.robust.attack import NanAttack
@@ -36,6 +36,7 @@ def make_transforms(
     secure: SecureSum | None = None,
     *,
     in_sum: bool = False,
+    before_noise: bool = False,
 ) -> Transforms:
     """Build the configured transforms in their order.
 
@@ -44,11 +45,13 @@ def make_transforms(
         segments: The parameters that the updates cover.
         secure: Sums the numbers that no rank may see singly. None if they may be sent in the clear.
         in_sum: Whether the exchange adds the noise itself, to an integer sum.
+        before_noise: Whether to leave out the last two transforms, which are the clipping and the noise.
 
     Raises:
         ConfigError: If noise is configured and a part of the model would be published without it.
     """
     section = context.config.exchange
+    sections = section.transforms[:-2] if before_noise else section.transforms
     attack = context.config.attack
     # Each transform's factory takes those of these arguments that it has parameters for.
     arguments: dict[str, Any] = {
@@ -59,7 +62,7 @@ def make_transforms(
         "expected": context.expected,
         "add_up": partial(_add_up, context, secure),
     }
-    if section.noise is not None:
+    if section.noise is not None and not before_noise:
         require_packages()
         _check_noise_covers_all(context)
         arguments |= {
@@ -74,7 +77,7 @@ def make_transforms(
         arguments["counts"] = Ledger()
 
     transforms: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
-    for transform_section in section.transforms:
+    for transform_section in sections:
         # A factory with a `clip` parameter gets the preceding transform.
         clip = {"clip": transforms[-1]} if transforms else {}
         transforms.append(component(transform_section, "exchange.transforms", **arguments, **clip)())

@@ -6,7 +6,7 @@ detected in training, and is an error unless the run has a single party.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -61,12 +61,6 @@ def with_changing_frozen(
     if not config.parallel.splits:
         return replace(built, trial=replace(built.trial, changing=built.trial.changing | names))
     return replace(built, changing_frozen=names)  # Only a split without a trace keeps them apart.
-
-
-def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
-    """Yield a line about the frozen parameters that each party keeps, if there are any."""
-    if names:
-        yield f"forward changes the frozen {few(list(names))}: each party keeps its own"
 
 
 def make_frozen_watch(

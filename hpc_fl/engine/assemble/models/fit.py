@@ -30,6 +30,7 @@ def build_within_memory(
     dataset: Dataset,
     device: torch.device,
     user: Callable[[], nn.Module] | None,
+    personal: tuple[str, ...],
     *,
     deferred: bool,
     sharded: bool = False,
@@ -44,13 +45,15 @@ def build_within_memory(
         budget = free / local_ranks / (3 if device.type == "cpu" else 1)
         with suppress(OverBudget), parameter_budget(budget, free):
             try:
-                return make_module(config, dataset, device, user, before=before)
+                return make_module(config, dataset, device, user, personal, before=before)
             except (RuntimeError, ModelError) as error:
                 if allocation_failure(error) is None:
                     raise
 
     # A deferred module's weights take no memory until they are loaded.
-    build = partial(make_module, config, dataset, device, user, deferred=True, sharded=sharded, before=before)
+    build = partial(
+        make_module, config, dataset, device, user, personal, deferred=True, sharded=sharded, before=before
+    )
     with single_layers_fit(device), parameter_budget(inf, free):
         with suppress(CrowdedTrialError):
             return build(room=room)

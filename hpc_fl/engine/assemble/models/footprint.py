@@ -24,12 +24,12 @@ from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
-from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
-from hpc_fl.engine.plan.compression import CompressionPlan
-from hpc_fl.engine.plan.paired import paired_buffers, tracked_buffers
+from hpc_fl.engine.assemble.parts import graph_period
+from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.components import component
+from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.errors import CodecError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.parallel.memory import Footprint
@@ -76,7 +76,7 @@ class RunBuffers:
         device: The rank's main device. Messages are in host memory, so they count only on the CPU.
         hosted: The number of parties that the rank hosts.
         ranks: The number of ranks that exchange updates.
-        compression: The encoding, and whether parties start ahead.
+        algorithm: The decisions about the strategy and the compression.
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
         through_host: Whether the transport copies a GPU's updates to host memory.
     """
@@ -86,7 +86,7 @@ class RunBuffers:
     device: torch.device
     hosted: int
     ranks: int
-    compression: CompressionPlan
+    algorithm: Algorithm
     own_hooks: bool = False
     through_host: bool = False
 
@@ -143,7 +143,7 @@ class RunBuffers:
             return self._shared * self._gossip_buffers[0] if exchange.method == "dense" else 0
         # Our own allreduce algorithms copy only a chunk at a time.
         is_whole = exchange.carrier == "dense" and exchange.dense.algorithm in ("auto", "mpi")
-        return self._shared * len(make_strategy(self.config).travels) if is_whole else 0
+        return self._shared * len(self.algorithm.strategy.travels) if is_whole else 0
 
     def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
         """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
@@ -177,10 +177,10 @@ class RunBuffers:
         exchange = self.config.exchange
         if exchange.carrier in ("dense", "halves", "allgather"):
             return 0
-        strategy = make_strategy(self.config)
+        strategy = self.algorithm.strategy
         buffers = len(strategy.travels)
         if exchange.keeps is False:  # A paired buffer has a residual even so.
-            buffers = len(paired_buffers(self.config, strategy)) if self.ranks > 1 else 0
+            buffers = len(self.algorithm.paired) if self.ranks > 1 else 0
         # A single node has one level.
         senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
         # A sharded reduction encodes the sums again. The residuals of all shards make up one more copy.
@@ -230,7 +230,7 @@ class RunBuffers:
     def _global_model_needs(self) -> list[Need]:
         config = self.config
         exchange = self.config.exchange
-        strategy = make_strategy(self.config)
+        strategy = self.algorithm.strategy
         sums = len(strategy.travels)  # The number of buffers that are sent.
         feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
         per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
@@ -280,15 +280,15 @@ class RunBuffers:
             encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
             mixed = self._gossip_buffers[0]
             copies += encodes * (mixed - (self._method == "lookahead")) * self._links
-            copies += mixed * self.hosted * make_decentralised(config).overlap
+            copies += mixed * self.hosted * self.algorithm.decentralised.overlap
             copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
             # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
             copies += self._shard_buffers() / self.ranks
 
-        if self.compression.starts_ahead and self._is_lean:
+        if self.algorithm.compression.starts_ahead and self._is_lean:
             copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
-        elif self.compression.starts_ahead:
+        elif self.algorithm.compression.starts_ahead:
             # Without running statistics or personal parameters, the start fits into the idle residual buffer,
             # unless that lacks a part: the own shard of a split model, or the other slices of a node.
             names = (name for name, _ in self.built.module.named_buffers())
@@ -369,7 +369,7 @@ class RunBuffers:
         if exchange.noise is not None and exchange.noise.where != "local":
             exchanging += 3  # The int64 sum, and its noisy float32 result.
         # The reported and the applied row of each party are held until its state has been reconciled.
-        tracked = 2 * self._active * self._shared * len(tracked_buffers(config, make_strategy(config)))
+        tracked = 2 * self._active * self._shared * len(self.algorithm.tracked)
         return max(local, pruning, exchanging) + tracked
 
     def _checkpoint(self) -> float:
@@ -407,7 +407,7 @@ class RunBuffers:
 
     @cached_property
     def _server_state(self) -> int:
-        return _copies(make_strategy(self.config).init(_PROBE, torch.device("cpu")).values())
+        return _copies(self.algorithm.strategy.init(_PROBE, torch.device("cpu")).values())
 
     @cached_property
     def _is_lean(self) -> bool:
@@ -461,7 +461,7 @@ class RunBuffers:
     @cached_property
     def _exact(self) -> float:
         """The fraction of the shared parameters that bypass the codec."""
-        exact = sum(real_numel(self._trained[name]) for name in self.compression.exact)
+        exact = sum(real_numel(self._trained[name]) for name in self.algorithm.compression.exact)
         return exact / max(1, sum(map(prod, self.built.shared_shapes)))
 
     @cached_property
@@ -482,7 +482,7 @@ class RunBuffers:
     @cached_property
     def _gossip_buffers(self) -> tuple[int, int]:
         """The numbers of buffers that a party mixes, and that it keeps to itself."""
-        strategy = make_decentralised(self.config)
+        strategy = self.algorithm.decentralised
         lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
         party = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
         strategy.init(party)
@@ -494,7 +494,8 @@ class RunBuffers:
         if self._codec is None or self.config.exchange.method != "choco":
             return self.config.exchange.method
         n = sum(map(prod, self.built.shared_shapes))
-        return configured_mixers(self.config, self._codec, n, self._schedule).method
+        _, choice = choose_gossip(self.config, self.algorithm.decentralised, self._codec, n, self._schedule)
+        return choice.models.method
 
     @cached_property
     def _links(self) -> int:
@@ -521,7 +522,7 @@ class RunBuffers:
     @cached_property
     def _codec(self) -> Codec | None:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
-        section = self.compression.codec
+        section = self.algorithm.compression.codec
         shapes = self.built.shared_shapes
         if section.name not in CODECS:
             return None

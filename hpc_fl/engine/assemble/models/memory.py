@@ -24,7 +24,6 @@ from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
@@ -32,10 +31,11 @@ from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
-from hpc_fl.engine.assemble.parts import personal_patterns
 from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.assemble.training.loss import make_loss
-from hpc_fl.engine.plan.compression import plan_compression
+from hpc_fl.engine.plan.algorithm import plan_algorithm
+from hpc_fl.engine.plan.components import make_components
+from hpc_fl.engine.plan.resolve import with_collective, with_parties
 from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
@@ -91,24 +91,32 @@ class MemoryPlan:
         config, opened = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
+        components = make_components(config)
+        config = with_collective(config, components, self.ranks)
         self._device = main_device(config, 0)
         self._workers = make_workers(config, 0)
 
         # This one process stands for all ranks, so it hosts every party and has no servers.
         without_servers = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
-        self._parties = make_parties(without_servers, opened, solo(), _CPU)
-        self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
+        self._parties = make_parties(without_servers, opened, solo(), _CPU, components=components)
+        self._config = with_parties(config, len(self._parties.sizes))
         sharded = self._workers is not None and self._workers.sharded
         self._built = build_within_memory(
-            config, self._parties.dataset, self._device, None, deferred=True, sharded=sharded
+            config,
+            self._parties.dataset,
+            self._device,
+            None,
+            components.personal,
+            deferred=True,
+            sharded=sharded,
         )
         self.fallback = self._built.fallback
 
         peers = self.ranks // config.parallel.party_ranks
         hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
-        compression = plan_compression(self._config, peers, self._built.module)
+        algorithm = plan_algorithm(self._config, components, peers, self._built.module)
         hosted = ceil_div(self._config.parties, hosts)  # On the busiest rank.
-        self.buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, compression)
+        self.buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, algorithm)
 
     @property
     def is_split(self) -> bool:
@@ -120,7 +128,7 @@ class MemoryPlan:
         """The number of trainable parameters and averaged buffers."""
         module = self._built.module
         rules = self._config.training.buffers
-        personal = personal_names(personal_patterns(self._config), module)
+        personal = personal_names(self._built.personal, module)
         buffers = dict(module.named_buffers())
         averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
         trained = (param for param in module.parameters() if param.requires_grad)
@@ -190,7 +198,7 @@ class MemoryPlan:
         return table
 
     def describe_checkpoints(self) -> str:
-        """Return the disk space that the checkpoints need without frozen weights, and any advice on it."""
+        """Return the disk space that the checkpoints need without frozen weights."""
         checkpoint_bytes = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
         count = self._config.checkpoint.most_at_once(self._config.rounds)
         total = format_bytes(count * checkpoint_bytes)
@@ -199,8 +207,6 @@ class MemoryPlan:
             line += " (with one rank on each node, because a node's ranks share one residual)"
         if self._config.exchange.codec.name == "auto":
             line += " (without the residuals that exchange.codec=auto adds if it chooses fourbit)"
-        if advice := residual_advice(self.buffers, nodes=self.buffers.ranks):
-            line += f"\n{advice}"
         return line
 
     def peak_table(self) -> Table:

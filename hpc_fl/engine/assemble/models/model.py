@@ -48,7 +48,8 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.graphs import has_node_masks
-from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
+from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.plan.components import component, make_strategy, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError, TransportError, few
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.cnn import FastCnn
@@ -120,6 +121,7 @@ class BuiltModule:
             compiled code, and its kernels from the Hugging Face Hub.
         frozen_by_set_up: The parameters that a first call has frozen, which no party repeats.
         trainable: The parameters that were built trainable, which a trial pass must not leave frozen.
+        personal: The name patterns of the personal parameters.
     """
 
     module: nn.Module
@@ -136,6 +138,7 @@ class BuiltModule:
     restore_kernels: tuple[Callable[[], None], ...] = ()
     frozen_by_set_up: frozenset[str] = frozenset()
     trainable: frozenset[str] = frozenset()
+    personal: tuple[str, ...] = ()
 
     def undo_freezing(self) -> None:
         """Unfreeze what the model's own ``eval`` or ``forward`` has frozen in a trial pass."""
@@ -146,7 +149,6 @@ class BuiltModule:
     def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
         section = config.training
-        personal = personal_patterns(config)
         cast = None if section.autocast is None else getattr(torch, section.autocast)
         changing = self.trial.changing
         call = self.trial.call
@@ -154,7 +156,7 @@ class BuiltModule:
         with preserved_freezing(list(self.module.parameters())):
             self.undo_freezing()
             return FlatModel(
-                self.module, section.buffers, changing, share, personal, cast, self.matrices, call
+                self.module, section.buffers, changing, share, self.personal, cast, self.matrices, call
             )
 
 
@@ -164,6 +166,7 @@ def make_model(
     transport: Transport,
     device: torch.device,
     user: Callable[[], nn.Module] | None,
+    personal: tuple[str, ...] | None = None,
 ) -> tuple[FlatModel, TrialResult]:
     """Build the whole model on ``device`` with rank 0's initial values. Every rank must call this.
 
@@ -173,6 +176,7 @@ def make_model(
         transport: The ranks that start from the same values.
         device: The device of the model.
         user: A model factory to use instead of ``config.model``.
+        personal: The name patterns of the personal parameters. None constructs the strategy to find them.
 
     Returns:
         The flat model, and the results of a trial forward pass with two samples.
@@ -180,8 +184,10 @@ def make_model(
     Raises:
         ModelError: If the module cannot take the data.
     """
+    if personal is None:
+        personal = personal_patterns(config, make_strategy(config))
     # Callers load a stored run's statistics into the model, which must then not be constants.
-    built = make_module(config, dataset, device, user, holds_norms=False)
+    built = make_module(config, dataset, device, user, personal, holds_norms=False)
     return flatten_whole(config, built, transport), built.trial
 
 
@@ -190,6 +196,7 @@ def make_module(
     dataset: data.Dataset,
     device: torch.device,
     user: Callable[[], nn.Module] | None,
+    personal: tuple[str, ...],
     *,
     deferred: bool = False,
     sharded: bool = False,
@@ -204,6 +211,7 @@ def make_module(
         dataset: The data, which give the input shape and the number of classes.
         device: The device of the module.
         user: A model factory to use instead of ``config.model``.
+        personal: The name patterns of the personal parameters.
         deferred: Whether the weights take no memory until they are placed on their devices.
         sharded: Whether deferred weights are for tensor parallelism. The module is then on its
             :func:`planning_device`.
@@ -262,18 +270,23 @@ def make_module(
         )
 
     # Find the parameters that the parties share.
-    patterns = personal_patterns(config)
-    personal = personal_names(patterns, module)
+    unshared = personal_names(personal, module)
     trained = {name: real_shape(p) for name, p in module.named_parameters() if p.requires_grad}
-    shapes = tuple(shape for name, shape in trained.items() if name not in personal)
+    shapes = tuple(shape for name, shape in trained.items() if name not in unshared)
     if not trained:
         raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
-    if not shapes and patterns == config.training.personal:  # A strategy's own patterns may cover all.
+    if not shapes and personal == config.training.personal:  # A strategy's own patterns may cover all.
         raise ModelError(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
             "learn nothing from each other. Leave at least one parameter shared."
         )
-    return replace(tried, shared_shapes=shapes, fallback=fallback, restore_kernels=factory.restore_kernels)
+    return replace(
+        tried,
+        shared_shapes=shapes,
+        personal=personal,
+        fallback=fallback,
+        restore_kernels=factory.restore_kernels,
+    )
 
 
 def _disable_repacking(module: nn.Module) -> None:

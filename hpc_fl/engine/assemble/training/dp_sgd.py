@@ -26,12 +26,13 @@ from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import LocalWork
 
 
-def dp_sgd_of(config: Config, sizes: Int64Array) -> DpSgd:
-    """Return the settings of ``training.dp``, whose multiplier must be given or calibrated."""
+def dp_sgd_of(config: Config, sizes: Int64Array, multiplier: float | None = None) -> DpSgd:
+    """Return the settings of ``training.dp``, with another ``multiplier`` if one is given."""
     section = config.training.dp
     assert section is not None
-    assert section.multiplier is not None, "with_calibrated_noise sets the multiplier"
-    return DpSgd(section.norm, section.multiplier, section.sampling, sizes if config.data.online else None)
+    multiplier = multiplier or section.multiplier
+    assert multiplier is not None, "the final configuration has the result of noise_multiplier"
+    return DpSgd(section.norm, multiplier, section.sampling, sizes if config.data.online else None)
 
 
 def arrivals_per_round(config: Config, sizes: Int64Array) -> int:
@@ -62,17 +63,17 @@ def forecast_local_work(
         record.forecast("dp_sgd", {event: arrivals * count}, party)
 
 
-def with_calibrated_noise(
+def noise_multiplier(
     config: Config,
     work: LocalWork,
     sizes: Int64Array,
     cohort: Cohort,
     record: PrivacyRecord,
     transport: Transport,
-) -> Config:
-    """Fill in a missing ``training.dp.multiplier``. Every rank must call this.
+) -> float | None:
+    """Return ``training.dp.multiplier``, or None without DP-SGD. Every rank must call this.
 
-    The multiplier is the smallest with which the most exposed party's budget lasts for all rounds.
+    A missing one is the smallest with which the most exposed party's budget lasts for all rounds.
 
     Args:
         config: The configuration. A resumed run already has its multiplier.
@@ -82,16 +83,15 @@ def with_calibrated_noise(
         record: This rank's record, which holds what the preparation of the data has cost.
         transport: The ranks that train.
 
-    Returns:
-        The configuration with a multiplier, or ``config`` itself if there is nothing to calibrate.
-
     Raises:
         ConfigError: If there is no ``privacy.epsilon``, or no noise can meet it.
     """
     section = config.training.dp
     budget = config.privacy
-    if section is None or section.multiplier is not None:
-        return config
+    if section is None:
+        return None
+    if section.multiplier is not None:
+        return section.multiplier
     if budget.epsilon is None:
         raise ConfigError(
             "training.dp.multiplier: not set, and there is no privacy.epsilon to calibrate it from. "
@@ -101,7 +101,7 @@ def with_calibrated_noise(
 
     spent = _spent(record, transport)
     planned = _planned_rounds(config, sizes, cohort)
-    unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)  # ``_calls`` replaces this multiplier.
+    unit = dp_sgd_of(config, sizes, 1.0)  # ``_calls`` replaces this multiplier.
     # Among parties with the same event and the same earlier costs, only the largest count matters.
     counts: dict[tuple[Event, frozenset[tuple[Event, int]]], int] = defaultdict(int)
     for party, event, count in unit.round_costs(work, sizes, range(len(sizes))):
@@ -123,18 +123,12 @@ def with_calibrated_noise(
 
     # Machines may round differently, and all ranks must record the same event.
     agreed = broadcast_bytes(declare(transport, SHARED_SETTINGS), repr(multiplier).encode())
-    return _with_multiplier(config, float(agreed))
+    return float(agreed)
 
 
 def _calls(earlier: Mapping[Event, int], event: Event, count: int, multiplier: float) -> Counter[Event]:
     """Return the earlier calls plus ``count`` calls of ``event`` with the given noise multiplier."""
     return Counter(earlier) + Counter({replace(event, multiplier=multiplier): count})
-
-
-def _with_multiplier(config: Config, multiplier: float) -> Config:
-    assert config.training.dp is not None
-    section = config.training.dp.model_copy(update={"multiplier": multiplier})
-    return config.model_copy(update={"training": config.training.model_copy(update={"dp": section})})
 
 
 def _spent(record: PrivacyRecord, transport: Transport) -> dict[Group, Counter[Event]]:

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, cast
 from hpc_fl.comm.gate.kinds.scores import METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
+from hpc_fl.config.functions import import_function
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
@@ -18,7 +19,6 @@ from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.source import has_soft_labels
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.parts import import_function
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.assemble.training.own_models import choose_own_test
 from hpc_fl.engine.assemble.training.score_sample import plan_party_scoring

@@ -9,33 +9,14 @@ import torch
 
 from hpc_fl.checkpoint.identity import StoredTensors
 from hpc_fl.config import Config
-from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.flat import personal_names
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.engine.assemble.parts import personal_patterns
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction
-
-
-def with_functions_from_python(
-    config: Config, local: LocalFunction | None, evaluate: EvaluationFunction | None
-) -> Config:
-    """Note in the configuration which functions were passed. Raises ConfigError if an option excludes one."""
-    sections: dict[str, object] = {}
-    if local is not None:
-        sections["training"] = config.training.model_copy(update={"local": FROM_PYTHON})
-    if evaluate is not None:
-        sections["evaluate"] = config.evaluate.model_copy(update={"function": FROM_PYTHON})
-    if not sections:
-        return config
-    config = config.model_copy(update=sections)
-    if problem := next(check_config(config), None):
-        raise ConfigError(problem)
-    return config
 
 
 def local_function(config: Config, given: LocalFunction | None) -> LocalFunction | None:
@@ -76,7 +57,7 @@ def _function(
     return function
 
 
-def trained_by_function(config: Config, built: BuiltModule, stored: StoredTensors | None) -> BuiltModule:
+def trained_by_function(built: BuiltModule, stored: StoredTensors | None) -> BuiltModule:
     """Correct the trial's findings for a model whose ``forward`` may only score it, as a GAN's does.
 
     A scalar from ``forward`` is the model's loss even if the data have labels. Normalisation layers that
@@ -96,7 +77,7 @@ def trained_by_function(config: Config, built: BuiltModule, stored: StoredTensor
     if stored is not None:
         # Counters and personal statistics stay with their party, so no checkpoint shares them.
         floating = {name for name in statistics if module.get_buffer(name).is_floating_point()}
-        averaged = floating - personal_names(personal_patterns(config), module)
+        averaged = floating - personal_names(built.personal, module)
         statistics -= averaged - stored.shared_among(averaged)
     return replace(built, trial=replace(trial, changing=trial.changing | statistics))
 

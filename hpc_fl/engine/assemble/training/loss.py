@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
@@ -15,13 +14,14 @@ from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.functions import import_function
 from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
 from hpc_fl.data.batch import are_probabilities
 from hpc_fl.data.source import float_label_advice, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.parts import empty_batch, import_function
+from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.errors import ConfigError, DataError, ModelError
 from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.privacy.opened import OpenedSums
@@ -43,7 +43,7 @@ from hpc_fl.training.objectives.losses import (
     scores_classes,
 )
 from hpc_fl.training.objectives.objective import OwnLoss, standard_loss
-from hpc_fl.training.objectives.probabilities import calls_bce, class_dims, sum_to_one
+from hpc_fl.training.objectives.probabilities import calls_bce, sum_to_one
 from hpc_fl.training.objectives.probe import labels_repeat_inputs
 from hpc_fl.training.objectives.target_shapes import with_target_shape
 
@@ -154,21 +154,6 @@ def takes_second_softmax(trial: TrialResult, loss: Loss) -> bool:
     return bool(trial.probabilities) or sum_to_one(trial.outputs, 1 if loss.classes_first else -1)
 
 
-def output_notices(config: Config, trial: TrialResult, loss: Loss) -> Iterator[str]:
-    """Yield a sentence if the scored outputs are no logits, or are one of several tensors that could be."""
-    if loss.scores_probabilities:
-        yield "the loss and the scores take the model's outputs as probabilities, which predict 1 above 0.5"
-    elif isinstance(loss, NegativeLogLikelihood):
-        yield "the model ends in a softmax, so the loss is -log p(label), without a second softmax"
-    elif config.training.loss == "cross_entropy" and takes_second_softmax(trial, loss):
-        yield (
-            "warning: the model's outputs look like probabilities, and training.loss=cross_entropy applies a "
-            "softmax to them again. Return logits."
-        )
-    if loss.classifies and any(class_dims(output, trial.targets) for output in trial.other_outputs):
-        yield f"the scored tensor has {_width(trial.outputs, loss)} outputs. {FIRST_IS_SCORED}"
-
-
 def _task(dataset: data.Dataset, targets: Tensor) -> str:
     """Return the name of the usual loss for such targets."""
     if targets.is_floating_point():
@@ -257,7 +242,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     # A classifier needs an output for each class. A single output is enough only for a binary loss.
     single = trial.targets is not None and one_output_each(trial.outputs, loss.labels_of(trial.targets))
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
-    if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
+    if by_class and classes is not None and (1 if single else output_width(trial.outputs, loss)) < classes:
         if trial.call.may_return_losses:
             raise ModelError(
                 f"the model needs {trial.call.label_key!r} and returns one value for each sample, but the "
@@ -298,7 +283,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
         ) from error
 
 
-def _width(outputs: Tensor, loss: Loss) -> int:
+def output_width(outputs: Tensor, loss: Loss) -> int:
     """Return the number of classes that the outputs score."""
     return outputs.shape[1 if loss.classes_first else -1]
 
@@ -363,7 +348,7 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
     classes = parties.dataset.classes
     binary = loss is LOSSES["bce"] or isinstance(loss, ProbabilityCrossEntropy)
     if classes is None and outputs is not None and isinstance(loss, CrossEntropy):
-        classes = _width(outputs, loss)
+        classes = output_width(outputs, loss)
     if not binary and (dataset.train.labels is not None or not classes or loss is LOSSES["mse"]):
         return  # the data set itself has looked at labels (n,); a regression takes any number
 

@@ -9,7 +9,6 @@ from typing import Final
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.data_privacy import is_private
-from hpc_fl.engine.assemble.parts import make_strategy, personal_patterns
 from hpc_fl.engine.rounds.monitor import OWN, SIGNS
 from hpc_fl.training.evaluation.own_models import OwnTest
 
@@ -23,11 +22,11 @@ def is_personalised(context: RunContext) -> bool:
     config = context.config
     if config.mode is Mode.VERTICAL or config.streams or config.strategy.spec.family == "ensemble":
         return False
-    if personal_patterns(config) or "local" in config.training.buffers.values():
+    if context.algorithm.personal or "local" in config.training.buffers.values():
         return True
     if config.mode is Mode.GOSSIP:
         return False
-    trains_second_model = make_strategy(config).own_hook(context.model.values) is not None
+    trains_second_model = context.algorithm.strategy.own_hook(context.model.values) is not None
     return trains_second_model or config.exchange.codec.own_elements
 
 

@@ -45,7 +45,8 @@ class Student:
         """Build the student, or raise :class:`ModelError` if its module cannot take the data."""
         config = context.config.model_copy(update={"model": section.model})
         dataset = context.parties.dataset
-        model, trial = make_model(config, dataset, context.world, context.model.device, None)
+        personal = context.algorithm.personal
+        model, trial = make_model(config, dataset, context.world, context.model.device, None, personal)
         check_outputs(trial, standard_loss(context.work.loss), dataset)
         return cls(context, section, model)
 

@@ -15,7 +15,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.torch_names import WARMUP_COSINE
-from hpc_fl.config.training import FROM_PYTHON, ScheduleSection, Training
+from hpc_fl.config.training import FROM_PYTHON, ScheduleSection
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
@@ -23,10 +23,11 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.assemble.training.loss import balanced, check_shift, check_targets, make_loss
+from hpc_fl.engine.plan.components import optimizer_of
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
 from hpc_fl.models.trials.forward import TrialResult
+from hpc_fl.strategies import Strategy
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.executor import LocalWork
@@ -39,6 +40,7 @@ from hpc_fl.training.optimizer_state import has_state
 
 def make_work(
     config: Config,
+    strategy: Strategy,
     trial: TrialResult,
     parties: Parties,
     transport: Transport,
@@ -48,6 +50,7 @@ def make_work(
 
     Args:
         config: The configuration.
+        strategy: The server's strategy.
         trial: The result of a trial forward pass of the model.
         parties: The parties and their samples.
         transport: The ranks that train.
@@ -68,6 +71,7 @@ def make_work(
         )
     require_supported_batches(
         config,
+        strategy,
         example,
         trial.call,
         collated=parties.store.collated,
@@ -82,10 +86,8 @@ def make_work(
     if section.balance_classes:
         loss = balanced(loss, parties, transport)
     optimizer = _with_schedule(optimizer_of(section), config, own_schedule)
-    # Over a topology there is no server that could step.
-    gradient_only = config.exchange.topology is None and make_strategy(config).gradient_only
     smallest = _smallest_batch(config, trial.smallest_batch, parties)
-    party_steps = steps_per_party(section)
+    party_steps = steps_per_party(section.steps, section.speeds)
     steps = LocalSteps(
         section.step_size,
         section.epochs,
@@ -103,7 +105,7 @@ def make_work(
         loss,
         config.seed,
         section.clip_norm,
-        gradient_only,
+        strategy.gradient_only,
         keep_optimizer,
         variance_reduced,
         section.accumulate,
@@ -137,14 +139,6 @@ def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
     # A binary target's second category is its positive class. A numeric one has none, which gives "".
     return tuple(
         Target(target.name, "".join(target.words[1:]), target.deviation) for target in recipe.targets
-    )
-
-
-def optimizer_of(section: Training) -> OptimizerSpec:
-    """Return the local optimiser, without its schedule."""
-    rest = None if section.rest is None else OptimizerSpec(section.rest.name, section.rest.options())
-    return OptimizerSpec(
-        section.optimizer.name, section.optimizer.options(), rest=rest, groups=section.optimizer_groups
     )
 
 
@@ -200,38 +194,29 @@ def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:
             )
 
 
-def steps_per_party(section: Training) -> tuple[int, ...] | None:
+def steps_per_party(steps: int | None, speeds: tuple[float, ...] | None) -> tuple[int, ...] | None:
     """Return each party's number of local steps in proportion to its speed, or None without known speeds."""
-    if section.speeds is None or section.steps is None:
+    if speeds is None or steps is None:
         return None
-    fastest = max(section.speeds)
-    return tuple(max(1, int(section.steps * speed / fastest)) for speed in section.speeds)
+    fastest = max(speeds)
+    return tuple(max(1, int(steps * speed / fastest)) for speed in speeds)
 
 
-def with_speeds(
-    config: Config, model: FlatModel, parties: Parties, work: LocalWork, transport: Transport
-) -> Config:
-    """Measure each rank's speed and store it for the rank's parties. Every rank must call this.
+def measure_speeds(
+    model: FlatModel, parties: Parties, work: LocalWork, transport: Transport
+) -> tuple[float, ...]:
+    """Return each party's speed, which is its rank's, relative to the fastest. Every rank must call this.
 
-    Args:
-        config: The configuration.
-        model: The model, whose values are the same afterwards.
-        parties: The parties and their placement.
-        work: The local work of a round.
-        transport: The ranks that train.
-
-    Returns:
-        The configuration with ``training.speeds``, relative to the fastest party.
+    The model's values are the same afterwards.
     """
     rank_speed = np.array([auto.measure_steps_per_second(model, parties.store, work)])
     by_rank = np.zeros(transport.size)
     declare(transport, SPEED).allgather(rank_speed, by_rank)
 
-    by_party = np.ones(config.parties)
+    by_party = np.ones(len(parties.sizes))
     for speed, hosted in zip(by_rank.tolist(), parties.placement, strict=True):
         by_party[list(hosted)] = speed
-    speeds = tuple(round(speed, 3) for speed in (by_party / by_party.max()).tolist())
-    return config.model_copy(update={"training": config.training.model_copy(update={"speeds": speeds})})
+    return tuple(round(speed, 3) for speed in (by_party / by_party.max()).tolist())
 
 
 def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:

@@ -9,7 +9,7 @@ from hpc_fl.collectives.cost import CANDIDATES
 from hpc_fl.collectives.messages import Link
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression.four_bits import short_name
-from hpc_fl.engine.advice.notices import describe_run
+from hpc_fl.engine.advice.header import describe_run
 from hpc_fl.engine.plan import auto_codec
 
 SLOW = 1e3

@@ -9,7 +9,8 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.telemetry.jsonl import JsonlSink
 from hpc_fl.core.telemetry.log import LoggingSink
 from hpc_fl.core.telemetry.spans import Spans
-from hpc_fl.engine.advice.notices import describe_run, run_notices
+from hpc_fl.engine.advice.header import describe_run
+from hpc_fl.engine.advice.notices import run_notices
 from hpc_fl.engine.assemble import make_context
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session import make_sinks, write_beginning
@@ -25,7 +26,10 @@ def test_automatic_settings_are_resolved_and_stored(tmp_path: Path) -> None:
     context = make_context(asked, solo(), Spans())
     assert context.config.training.executor == context.executor_choice.name != "auto"
     assert context.config.exchange.codec.name != "auto"
-    assert describe_run(context)["codec"] == f"{context.config.exchange.codec.name} ({context.why_codec})"
+    assert (
+        describe_run(context)["codec"]
+        == f"{context.config.exchange.codec.name} ({context.algorithm.why_codec})"
+    )
     write_beginning(RunDir(tmp_path / "law-20260101-000000"), context, ())
     assert newest_run(tmp_path, "law").kept_config() == context.config
 

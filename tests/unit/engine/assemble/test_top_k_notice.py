@@ -2,9 +2,10 @@
 
 import pytest
 from laws.training_laws import config, run
+from support.plans import algorithm_of
 
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.plan.delay import top_k_notices
+from hpc_fl.engine.advice.notices import top_k_notices
 
 
 @pytest.mark.parametrize(
@@ -20,7 +21,7 @@ from hpc_fl.engine.plan.delay import top_k_notices
 )
 def test_only_top_k_with_local_adam_gets_the_notice(codec, optimizer, ranks, is_noted):
     asked = config(exchange={"codec": codec}, training={"optimizer": {"name": optimizer}})
-    notices = list(top_k_notices(asked, ranks))
+    notices = list(top_k_notices(asked, algorithm_of(asked, ranks)))
     assert ["exchange.codec=fourbit" in notice for notice in notices] == [True] * is_noted
 
 

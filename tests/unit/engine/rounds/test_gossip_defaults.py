@@ -12,12 +12,18 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import OneBit, TopK
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
-from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
+from hpc_fl.engine.plan.components import make_decentralised
+from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Schedule, exponential, one_peer_exponential, ring
 from hpc_fl.gossip.training import Choice, TrainingMixers
+
+
+def configured_mixers(config, codec, n, schedule):
+    _, choice = choose_gossip(config, make_decentralised(config), codec, n, schedule)
+    return choice.models
 
 
 def own_accuracy(folder, **exchange):

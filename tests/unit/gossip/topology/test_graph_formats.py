@@ -11,6 +11,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
 from hpc_fl.core import memory_limit
 from hpc_fl.engine.assemble.parts import make_schedule
+from hpc_fl.engine.plan.components import make_decentralised
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import Graph
@@ -21,7 +22,7 @@ PATH = Graph.undirected(4, [(0, 1), (1, 2), (2, 3)])
 def schedule_of(path, parties, strategy="dpsgd", names=(), **options):
     exchange = {"topology": {"name": "file", "path": path, **options}}
     config = make_config({"parties": parties, "strategy": strategy, "exchange": exchange})
-    return make_schedule(config, solo(), (range(parties),), names)
+    return make_schedule(config, make_decentralised(config), solo(), (range(parties),), names)
 
 
 @pytest.mark.parametrize(

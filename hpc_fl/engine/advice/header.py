@@ -1,0 +1,97 @@
+"""Describes a run by topic, for its header, its report and its log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from hpc_fl.compression.four_bits import short_name
+from hpc_fl.config import Config
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.training.loss import loss_name
+from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.rundir import NAMED_PARTIES
+from hpc_fl.gossip.topology import Schedule
+from hpc_fl.training.executors.loop import LoopExecutor
+
+
+def describe_run(context: RunContext) -> dict[str, str]:
+    """Return short descriptions of the run's data, model and methods, by topic."""
+    config = context.config
+    choice = context.executor_choice
+    return {
+        **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
+        "data": str(context.parties),
+        "partition": _describe_partition(context),
+        "model": type(context.model.module).__name__ if context.own_model else config.model.name,
+        **_describe_loss(context),
+        "strategy": config.strategy.name,
+        "codec": describe_codec(config, context.algorithm),
+        **({} if config.exchange.secure is None else {"aggregation": "secure"}),
+        **_describe_split(context),
+        "executor": f"{choice.name} ({choice.reason})",
+        **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
+        "transport": context.transport.name,
+        "device": ", ".join(map(str, context.model.devices)),
+        "threads": str(torch.get_num_threads()),
+    }
+
+
+def header_of(context: RunContext, description: Mapping[str, str]) -> dict[str, str]:
+    """Shorten a run's ``description`` to what its user can act on. The report and the log have all of it."""
+    threads = torch.get_num_threads()
+    header = {
+        **description,
+        "codec": describe_codec(context.config, context.algorithm, brief=True),
+        "executor": context.executor_choice.name,
+        "device": f"{description['device']}, {threads} thread{'' if threads == 1 else 's'}",
+    }
+    hidden = {"placement", "threads"}
+    if header["codec"] == "identity":
+        hidden.add("codec")
+    if header["executor"] == LoopExecutor.name:
+        hidden.add("executor")
+    if context.world.size == 1:
+        hidden.add("transport")
+    return {topic: text for topic, text in header.items() if topic not in hidden}
+
+
+def _describe_partition(context: RunContext) -> str:
+    if context.config.data.local and context.parties.linked is None:
+        return "each rank's own"
+    if NAMED_PARTIES in (context.parties.facts or {}):
+        return "as given"
+    return str(context.config.partition.name)
+
+
+def _describe_loss(context: RunContext) -> dict[str, str]:
+    if context.config.training.loss != "auto" or not context.config.calls_model:
+        return {}
+    return {"loss": loss_name(context.work.loss)}
+
+
+def _describe_split(context: RunContext) -> dict[str, str]:
+    if context.stages is None or context.config.parallel.total == 1:
+        return {}
+    return {"split": context.stages.describe()}
+
+
+def describe_codec(config: Config, algorithm: Algorithm, *, brief: bool = False) -> str:
+    """Return the codec's name and how the run applies it. The header and ``hpc-fl plan`` are ``brief``."""
+    name = short_name(config.exchange.codec)
+    if algorithm.is_codec_idle:
+        return f"{name} (encodes nothing on one rank)"
+    of_encoding = algorithm.compression.remarks()
+    if brief:
+        of_encoding = [remark for remark in of_encoding if "step-ahead" not in remark]
+    remarks = "; ".join(filter(None, [*of_encoding, algorithm.why_codec.removeprefix(f"{name}: ")]))
+    return f"{name} ({remarks})" if remarks else name
+
+
+def _describe_topology(schedule: Schedule, config: Config) -> str:
+    if config.exchange.compresses:  # The gap bounds only uncompressed mixing.
+        return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g})"
+    rounds = schedule.rounds_to_consensus()
+    promise = "no promise of consensus" if rounds is None else f"1/1000 of the distance in {rounds} rounds"
+    return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g}, {promise})"

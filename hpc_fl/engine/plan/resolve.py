@@ -1,0 +1,114 @@
+"""Writes what a configuration leaves open into it. A run stores the result, so that it resumes identically.
+
+The functions stand in the order in which a run calls them, each as soon as its inputs are known. The set-up
+calls a configuration ``asked`` up to step 3, and ``config`` from step 4 on. ``RunContext.config`` is final.
+
+1. The arguments of ``train``. The ranks then agree on rank 0's configuration, or on the stored one.
+2. The collective of a user's codec, once the codec is constructed.
+3. The partition of data that come by site, once the data are open.
+4. The number of parties and the codec ``auto``, once the module is built. The algorithm is planned next.
+5. The kind of a model's split, once the model is placed.
+6. The parties' speeds, the noise of DP-SGD and the executor, once the local work is known.
+"""
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from hpc_fl.collectives.cost import Shapes
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config, make_config
+from hpc_fl.config.compatibility import check_config, check_party_counts
+from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
+from hpc_fl.config.section import Section
+from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.engine.plan.auto_codec import measured_choice
+from hpc_fl.engine.plan.collective import preferred_collective
+from hpc_fl.engine.plan.components import Components
+from hpc_fl.errors import ConfigError
+from hpc_fl.training.executors.auto import ExecutorChoice
+
+_S = TypeVar("_S", bound=Section)
+
+
+def with_arguments(
+    config: Config, local: object = None, evaluate: object = None, *, elastic: bool = False
+) -> Config:
+    """Step 1: note what the arguments of ``train`` imply. Raises ConfigError if an option excludes one."""
+    functions = {"training.local": local, "evaluate.function": evaluate}
+    if given := [key for key, function in functions.items() if function is not None]:
+        config = _with_values(config, dict.fromkeys(given, FROM_PYTHON))
+        if problem := next(check_config(config), None):
+            raise ConfigError(problem)
+    if elastic or config.elastic.enabled:
+        return _with_values(config, {"elastic.enabled": True})
+    require_no_elastic_settings(config)
+    return config
+
+
+def with_collective(asked: Config, components: Components, ranks: int) -> Config:
+    """Step 2: take the collective that a user's codec prefers, unless the other settings rule it out."""
+    collective = preferred_collective(asked, components.own_codec, ranks)
+    if collective is None:
+        return asked
+    tree = asked.model_dump(mode="json")
+    tree["exchange"]["collective"] = collective
+    try:
+        return make_config(tree)
+    except ConfigError:
+        return asked
+
+
+def with_parties(asked: Config, count: int, *, natural: bool = False) -> Config:
+    """Steps 3 and 4: set the number of parties. With ``natural``, each site, file or group is one of them."""
+    values: dict[str, object] = {"parties": count}
+    if natural:
+        values["partition"] = make_config({"partition": "natural"}).partition
+    return _with_values(asked, values)
+
+
+def with_codec(counted: Config, shapes: Shapes, transport: Transport) -> tuple[Config, str]:
+    """Step 4: resolve the codec ``auto`` by a short measurement of the network. Every rank must call this.
+
+    Returns:
+        The configuration, validated again for its number of parties, and the reason for the codec.
+
+    Raises:
+        ConfigError: If a setting does not suit the number of parties.
+    """
+    tree = counted.model_dump(mode="json")
+    why = ""
+    if counted.exchange.codec.name == "auto":
+        choice = measured_choice(counted, shapes, transport)
+        tree["exchange"]["codec"] = {"name": choice.codec, **choice.options}
+        why = choice.why
+    config = make_config(tree)
+    if problem := next(check_party_counts(config), None):
+        raise ConfigError(problem)
+    return config, why
+
+
+def with_split(config: Config, settings: Mapping[str, object]) -> Config:
+    """Step 5: set the keys of ``parallel`` that the split has chosen."""
+    return _with_values(config, {f"parallel.{key}": value for key, value in settings.items()})
+
+
+def with_training(
+    config: Config, speeds: tuple[float, ...] | None, multiplier: float | None, executor: ExecutorChoice
+) -> Config:
+    """Step 6: set the parties' speeds, the noise multiplier of DP-SGD, and the executor with its threads."""
+    values = {
+        "training.speeds": speeds,
+        "training.dp.multiplier": multiplier,
+        "training.executor": executor.name,
+        "comm.threads": executor.threads,
+    }
+    return _with_values(config, {key: value for key, value in values.items() if value is not None})
+
+
+def _with_values(section: _S, values: Mapping[str, Any]) -> _S:
+    """Return a copy with these values by dotted key. Nothing is validated, and other keys may stay unset."""
+    for key, value in values.items():
+        name, _, inner_key = key.partition(".")
+        replacement = _with_values(getattr(section, name), {inner_key: value}) if inner_key else value
+        section = section.model_copy(update={name: replacement})
+    return section
