@@ -178,7 +178,7 @@ def plan(
         typer.echo(f"warning: {host_memory_warning(memory.fallback)}", err=True)
     buffers = memory.buffers
     if buffers.config.exchange.compresses:
-        typer.echo(f"codec: {describe_codec(buffers.config, buffers.algorithm, brief=True)}\n")
+        typer.echo(f"codec: {describe_codec(buffers.algorithm, brief=True)}\n")
     console.print(memory.buffer_table())
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())

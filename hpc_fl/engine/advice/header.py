@@ -6,12 +6,14 @@ from collections.abc import Mapping
 
 import torch
 
+from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.training.loss import loss_name
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.rundir import NAMED_PARTIES
+from hpc_fl.errors import few
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.training.executors.loop import LoopExecutor
 
@@ -27,7 +29,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,
         **_describe_loss(context),
         "strategy": config.strategy.name,
-        "codec": describe_codec(config, context.algorithm),
+        "codec": describe_codec(context.algorithm),
         **({} if config.exchange.secure is None else {"aggregation": "secure"}),
         **_describe_split(context),
         "executor": f"{choice.name} ({choice.reason})",
@@ -43,7 +45,7 @@ def header_of(context: RunContext, description: Mapping[str, str]) -> dict[str, 
     threads = torch.get_num_threads()
     header = {
         **description,
-        "codec": describe_codec(context.config, context.algorithm, brief=True),
+        "codec": describe_codec(context.algorithm, brief=True),
         "executor": context.executor_choice.name,
         "device": f"{description['device']}, {threads} thread{'' if threads == 1 else 's'}",
     }
@@ -77,16 +79,26 @@ def _describe_split(context: RunContext) -> dict[str, str]:
     return {"split": context.stages.describe()}
 
 
-def describe_codec(config: Config, algorithm: Algorithm, *, brief: bool = False) -> str:
+def describe_codec(algorithm: Algorithm, *, brief: bool = False) -> str:
     """Return the codec's name and how the run applies it. The header and ``hpc-fl plan`` are ``brief``."""
-    name = short_name(config.exchange.codec)
+    name = short_name(algorithm.configured)
     if algorithm.is_codec_idle:
         return f"{name} (encodes nothing on one rank)"
-    of_encoding = algorithm.compression.remarks()
-    if brief:
-        of_encoding = [remark for remark in of_encoding if "step-ahead" not in remark]
-    remarks = "; ".join(filter(None, [*of_encoding, algorithm.why_codec.removeprefix(f"{name}: ")]))
-    return f"{name} ({remarks})" if remarks else name
+    codec = algorithm.codec
+    remarks = []
+    if codec.spec.has_rotated_form or codec.rotates:
+        remarks.append(describe_signs(codec.options()))
+    elif ratio := codec.options().get("ratio"):
+        remarks.append(f"{100 * ratio:g}% of the elements")
+    if algorithm.starts_ahead and not brief:
+        remarks.append("step-ahead")
+    elif codec.spec.coarse and not brief:
+        remarks.append(f"no step-ahead, because {algorithm.why_not_ahead}")
+    if algorithm.exact:
+        remarks.append(f"float32 for {few(sorted(algorithm.exact), 3)}")
+    if algorithm.why_codec:
+        remarks.append(algorithm.why_codec.removeprefix(f"{name}: "))
+    return f"{name} ({'; '.join(remarks)})" if remarks else name
 
 
 def _describe_topology(schedule: Schedule, config: Config) -> str:

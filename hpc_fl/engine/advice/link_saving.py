@@ -25,9 +25,8 @@ from hpc_fl.config.load import apply_overrides
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.plan.collective import sparse_scheme
+from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
 from hpc_fl.engine.plan.components import build_codec
-from hpc_fl.engine.plan.delay import uses_feedback
 from hpc_fl.errors import ConfigError
 
 _TWO_LEVELS: Final = "exchange.levels=2"
@@ -61,24 +60,18 @@ def warn_of_full_link(context: RunContext) -> None:
 
     device = model.device if len(model.devices) == 1 else torch.device("cpu")
     link = replace(NodeLink.of(transport, device), per_node=max(node_sizes))
-    paired = config.exchange.topology is None and bool(context.algorithm.paired)
-    text = _Estimate(context, link, equal_nodes=len(node_sizes) == 1, paired=paired).warning()
+    text = _Estimate(context, link, equal_nodes=len(node_sizes) == 1).warning()
     if text and context.world.rank == 0:
         print_and_log(__name__, logging.WARNING, f"warning: {text}")
 
 
 @dataclass(frozen=True)
 class _Estimate:
-    """The bytes on the fullest node's link, for the run's configuration and for variants of it.
-
-    Attributes:
-        paired: Whether the parties account for their rank's compression error, as under SCAFFOLD.
-    """
+    """The bytes on the fullest node's link, for the run's configuration and for variants of it."""
 
     context: RunContext
     link: NodeLink
     equal_nodes: bool
-    paired: bool
 
     def warning(self) -> str:
         """Return the warning, or "" if the codec saves enough or only the data decide what it saves."""
@@ -109,7 +102,9 @@ class _Estimate:
 
     def _candidates(self) -> Iterator[tuple[str, ...]]:
         """Yield settings that may help, from the smallest change to the largest."""
-        allows_two_levels = self.equal_nodes and not self.paired and all(self.context.parties.placement)
+        allows_two_levels = (
+            self.equal_nodes and not self.context.algorithm.paired and all(self.context.parties.placement)
+        )
         routes = [route for route in _ROUTES if allows_two_levels or route != _TWO_LEVELS]
         # The empty change keeps the run's codec.
         codec_changes: list[tuple[str, ...]] = [(), *((setting,) for setting in _OTHER_CODECS)]
@@ -130,13 +125,14 @@ class _Estimate:
             return codec.nbytes(n) / (4 * n)
         if section.carrier == "allgather":  # Each party has a payload of its own.
             return self.link.share(codec, n, "allgather") * config.expected_updates / self.link.ranks
+        is_paired = bool(self.context.algorithm.paired)
         link = self.link.in_two_levels() if section.levels == 2 and self.equal_nodes else self.link
         return link.share(
             codec,
             n,
-            "sharded" if self.paired and section.carrier == "halves" else section.carrier,
+            "sharded" if is_paired and section.carrier == "halves" else section.carrier,
             sparse_scheme(section),
-            feedback=self.paired or uses_feedback(section, codec),
+            feedback=is_paired or uses_feedback(section, codec),
             global_k=section.sparse.global_k,
         )
 

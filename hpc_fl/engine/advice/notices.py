@@ -22,7 +22,6 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.plan.algorithm import Algorithm
-from hpc_fl.engine.plan.delay import has_outer_momentum, is_adaptive
 from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.errors import few
 from hpc_fl.gossip.training import warnings_of
@@ -227,12 +226,12 @@ def accuracy_warnings(config: Config, algorithm: Algorithm) -> Iterator[str]:
         return
     name = config.strategy.name
     if config.exchange.codec.rotates and algorithm.strategy.is_of_family("outer_optimizer"):
-        name = (
-            DiLoCo.name if has_outer_momentum(algorithm.strategy) else FedAvg.name
-        )  # also for a user's subclass
-    starts_ahead = algorithm.compression.starts_ahead
+        name = DiLoCo.name if algorithm.has_outer_momentum else FedAvg.name  # also for a user's subclass
     for text in delay.accuracy_warnings(
-        name, local_is_adaptive=is_adaptive(config), rounds=config.rounds, starts_ahead=starts_ahead
+        name,
+        local_is_adaptive=algorithm.is_adaptive,
+        rounds=config.rounds,
+        starts_ahead=algorithm.starts_ahead,
     ):
         yield f"warning: exchange.codec: {text}"
 

@@ -1,8 +1,8 @@
 """Tells a run whose checkpoints are mostly error-feedback residuals which keys shrink them."""
 
-from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
+from hpc_fl.engine.plan.resolve import with_exchange
 from hpc_fl.errors import ConfigError
 
 
@@ -38,10 +38,8 @@ def _can_take_two_levels(buffers: RunBuffers) -> bool:
     config = buffers.config
     if config.exchange.levels == 2 or config.parties < buffers.ranks:
         return False
-    tree = config.model_dump(mode="json")
-    tree["exchange"]["levels"] = 2
     try:
-        make_config(tree)
+        with_exchange(config, levels=2)
     except ConfigError:
         return False
     return True

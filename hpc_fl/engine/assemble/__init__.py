@@ -7,7 +7,6 @@ from hpc_fl.core.lazy import lazy_exports
 if TYPE_CHECKING:
     from hpc_fl.engine.assemble.context import RunContext, make_context
     from hpc_fl.engine.assemble.data.parties import make_partition
-    from hpc_fl.engine.assemble.exchanges.codec import make_codec
     from hpc_fl.engine.assemble.exchanges.exchange import EXCHANGES
     from hpc_fl.engine.assemble.models.memory import MemoryPlan
     from hpc_fl.engine.assemble.models.model import make_model
@@ -19,7 +18,6 @@ __all__ = [
     "EXCHANGES",
     "MemoryPlan",
     "RunContext",
-    "make_codec",
     "make_context",
     "make_dataset",
     "make_model",

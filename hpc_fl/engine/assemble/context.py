@@ -42,7 +42,6 @@ from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.attributes import check_attributes
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
@@ -66,7 +65,6 @@ from hpc_fl.engine.assemble.training.work import (
     steps_per_party,
 )
 from hpc_fl.engine.callbacks.base import Callback
-from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.components import has_parameter, make_components
 from hpc_fl.engine.plan.resolve import with_collective, with_training
@@ -172,24 +170,6 @@ class RunContext:
     def record(self) -> PrivacyRecord:
         """This rank's record of the noise mechanism's calls."""
         return self.executors.record
-
-    def exchange_context(self) -> ExchangeContext:
-        """Return the part of the run that exchanges and their transforms are built from."""
-        return ExchangeContext(
-            config=self.config,
-            algorithm=self.algorithm,
-            model=self.model,
-            transport=self.transport,
-            placement=self.parties.placement,
-            expected=self.cohort.expected(),
-            ledger=self.ledger,
-            counts=self.counts,
-            spans=self.spans,
-            record=self.record,
-            cohort=self.drawn,
-            buffers=self.buffers,
-            min_sites=self.min_sites,
-        )
 
 
 def make_context(asked: Config, world: Transport, spans: Spans, **arguments: Any) -> RunContext:
@@ -374,10 +354,6 @@ class _FromPython:
     schedule: ScheduleSection | None
     callbacks: Sequence[Callback]
 
-    @property
-    def own_hooks(self) -> bool:
-        return bool(implemented_hooks(self.callbacks, TRAINING_HOOKS))
-
 
 def _with_training(
     placed: PlacedModel,
@@ -461,7 +437,7 @@ def _with_training(
         executor_choice=choice,
         own_model=given.own_model,
         training_placement=training_placement,
-        own_hooks=given.own_hooks,
+        own_hooks=placed.buffers.own_hooks,
         own_callbacks=bool(given.callbacks),
         checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
         schedule=schedule,
@@ -507,6 +483,6 @@ def _plan_training(
         sizes=parties.sizes,
         expected=cohort.expected(),
         split=stages is not None,
-        own_hooks=given.own_hooks,
+        own_hooks=placed.buffers.own_hooks,
     )
     return with_training(config, speeds, multiplier, choice), work, choice

@@ -38,6 +38,7 @@ from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.engine.plan.algorithm import Algorithm, plan_algorithm
+from hpc_fl.engine.plan.auto_codec import measured_choice
 from hpc_fl.engine.plan.collective import passes_through_host
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.engine.plan.resolve import with_codec, with_parties, with_split
@@ -125,11 +126,12 @@ def place_model(
     workers = make_workers(asked, world.local_rank)
     device = main_device(asked, world.local_rank)
     counted = with_parties(asked, len(parties.sizes))
-    config, why_codec = with_codec(counted, built.shared_shapes, declare(world, SPEED))
+    choice = None
+    if asked.exchange.codec.name == "auto":
+        choice = measured_choice(counted, built.shared_shapes, declare(world, SPEED))
+    config = with_codec(counted, choice)
     hook = partial(watching_hook, callbacks, transport)
-    algorithm = plan_algorithm(
-        config, components, transport.size, built.module, why_codec=why_codec, watching_hook=hook
-    )
+    algorithm = plan_algorithm(config, components, transport.size, built.module, choice, hook)
 
     hosted = len(parties.store.party_ids)
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))

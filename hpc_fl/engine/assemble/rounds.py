@@ -1,4 +1,4 @@
-"""Builds the rounds of a run's mode. This is where the run's context is taken apart for the builders."""
+"""Builds the rounds of a run's mode."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
@@ -160,7 +161,7 @@ def _measures_noise(context: RunContext) -> bool:
         context.party is not None,  # A rank that failed would leave the other ranks of its party waiting.
         context.model.shared != context.model.trainable,  # The global model lacks the personal parameters.
     )
-    return config.evaluate.codec_noise and context.algorithm.compression.codec.rotates and not any(obstacles)
+    return config.evaluate.codec_noise and context.algorithm.codec.rotates and not any(obstacles)
 
 
 def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
@@ -207,8 +208,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     is_lean = context.training_placement.division is None and lean.is_lean(
         config, model.device, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )
-    exchange_context = replace(context.exchange_context(), opened=opened, is_lean=is_lean)
-    exchange = make_exchange(exchange_context, strategy)
+    exchange = make_exchange(ExchangeContext(**vars(context), opened=opened, is_lean=is_lean))
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
@@ -220,7 +220,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["local_models"] = exchange.encoders["update"]
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
-    if context.algorithm.compression.starts_ahead:
+    if context.algorithm.starts_ahead:
         arguments |= _step_ahead_arguments(context, exchange, is_lean=is_lean)
     if strategy.whole_gradient:  # The strategy needs each party's gradient over all its samples.
         if not config.calls_model:
@@ -279,7 +279,7 @@ def _step_ahead_arguments(context: RunContext, exchange: Exchange, *, is_lean: b
         exchange.guard.is_bounded = False
     return {
         "ahead_by": compressed_part(exchange.reductions["update"]),
-        "shift": context.algorithm.compression.shift,
+        "shift": context.algorithm.shift,
         "starts_in_place": in_place,
     }
 
@@ -308,7 +308,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     assert context.schedule is not None
     strategy = make_decentralised(context.config)
     transport = declare(context.transport, PARTY_MODELS)
-    exchange_context = replace(context.exchange_context(), transport=transport)
+    exchange_context = replace(ExchangeContext(**vars(context)), transport=transport)
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
     with _trying_evaluator(context):
         evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
@@ -329,7 +329,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
         choice=recorded_choice(context.config, strategy, run, choice),
         probe=None if takes_full_step else MixingProbe(transport, context.ledger, context.parties.placement),
-        transforms=make_transforms(exchange_context, context.model.shared_segments),
+        transforms=make_transforms(exchange_context),
         **_common_arguments(context, metrics),
     )
 
@@ -353,7 +353,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     fragments = [
         Fragment(
             slice(part[0].start, part[-1].stop),
-            make_exchange(context.exchange_context(), strategy, part),
+            make_exchange(ExchangeContext(**vars(context), fragment=part)),
         )
         for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]

@@ -31,7 +31,7 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
     rank_of_party_0 = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
     recipe = None if linked is None else linked.own_recipe
     dense = not section.compresses
-    transforms, mechanism = _protection(context.exchange_context())
+    transforms, mechanism = _protection(ExchangeContext(**vars(context)))
     return VerticalRounds(
         parties=context.config.parties,
         columns=[columns[party] for party in parties.store.party_ids],
@@ -54,16 +54,15 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
 def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMechanism | None]:
     """Return the transforms of activations, and the mechanism that replaces a final clip and its noise."""
     config = context.config
-    segments = context.model.shared_segments
     if (noise := config.exchange.noise) is None:
-        transforms = make_transforms(context, segments) if config.exchange.transforms else None
+        transforms = make_transforms(context) if config.exchange.transforms else None
         return transforms, None
 
     require_packages()
     context.record.no_bound(VERTICAL_NO_BOUND)
     clip = config.exchange.transforms[-2]  # The last one is the noise.
     event = Event("sample", noise.multiplier, "replace_one")
-    earlier_transforms = make_transforms(context, segments, before_noise=True)
+    earlier_transforms = make_transforms(context, before_noise=True)
     mechanism = GaussianMechanism(clip.options()["norm"], event, context.record)
     return earlier_transforms, mechanism
 

@@ -5,7 +5,8 @@ from math import prod
 from hpc_fl.collectives.cost import CANDIDATES, CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config import Config, make_config
+from hpc_fl.config import Config
+from hpc_fl.engine.plan.resolve import with_exchange
 from hpc_fl.errors import ConfigError
 
 
@@ -16,18 +17,16 @@ def measured_choice(config: Config, shapes: Shapes, transport: Transport) -> Cod
 
 
 def ruled_out_codecs(config: Config) -> frozenset[str]:
-    """Return the candidates of ``auto`` that the compatibility rules refuse beside the other settings.
+    """Return the candidates of ``auto`` that the compatibility rules refuse with the other settings.
 
     Raises:
         ConfigError: If they refuse every candidate.
     """
-    tree = config.model_dump(mode="json")
     candidates = [candidate for candidate in CANDIDATES if candidate.recommended]
     errors: dict[str, ConfigError] = {}
     for candidate in candidates:
-        tree["exchange"]["codec"] = {"name": candidate.codec, **candidate.options}
         try:
-            make_config(tree)
+            with_exchange(config, codec={"name": candidate.codec, **candidate.options})
         except ConfigError as error:
             errors[candidate.codec] = error
     if len(errors) == len(candidates):

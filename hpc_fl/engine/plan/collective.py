@@ -7,6 +7,7 @@ import torch
 from hpc_fl.comm.staging import reduces_device_memory, takes_device_memory
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.compression.specs import Spec
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
@@ -45,6 +46,11 @@ def _encodes_slices(codec: Codec) -> bool:
 def codec_is_idle(config: Config, ranks: int) -> bool:
     """Return whether the codec would only encode the sums between ranks, and there is a single rank."""
     return ranks == 1 and config.exchange.carrier not in ("dense", "allgather", "gossip", "vote")
+
+
+def uses_feedback(section: ExchangeSection, codec: Spec) -> bool:
+    """Return whether the codec gets error feedback. The section cannot tell if a user's is unbiased."""
+    return not codec.unbiased if section.keeps is None else section.keeps
 
 
 def sparse_scheme(section: ExchangeSection) -> str:

@@ -22,6 +22,7 @@ from hpc_fl.core.flat import Segment
 from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.strategies import DPSGD, Decentralised, DiLoCo, Strategy
+from hpc_fl.strategies.delay import momentum_of
 from hpc_fl.training.optim import OptimizerSpec
 
 _RUN_ARGUMENTS: Final = ("round_", "columns")
@@ -50,6 +51,11 @@ class Components:
         outer = cast(DiLoCo, self.strategy)
         return self.strategy.is_of_family("outer_optimizer") and bool(outer.fragments > 1 or outer.delay)
 
+    @property
+    def has_outer_momentum(self) -> bool:
+        """Whether the strategy is DiLoCo or a subclass, with the momentum that a delay harms."""
+        return self.strategy.is_of_family("outer_optimizer") and bool(momentum_of(self.strategy))
+
 
 def make_components(config: Config) -> Components:
     """Construct the strategy and a user's codec, once each.
@@ -69,11 +75,7 @@ def make_components(config: Config) -> Components:
 
 
 def make_strategy(config: Config) -> Strategy:
-    """Construct the server's strategy. Gossip has no server, and gets the base class, which declares nothing.
-
-    Raises:
-        ConfigError: If the user's own strategy is not a :class:`Strategy`.
-    """
+    """Construct the server's strategy. Gossip has none, and gets the base class, which declares nothing."""
     if config.exchange.topology is not None:
         return Strategy()
     optimizer = config.training.optimizer.name
@@ -83,11 +85,7 @@ def make_strategy(config: Config) -> Strategy:
 
 
 def make_decentralised(config: Config) -> Decentralised:
-    """Construct the gossip strategy. It is D-PSGD for ``fedavg``, and for a run without a topology.
-
-    Raises:
-        ConfigError: If the user's own strategy is not a :class:`Decentralised`.
-    """
+    """Construct the gossip strategy. It is D-PSGD for ``fedavg``, and for a run without a topology."""
     if config.exchange.topology is None or config.strategy.spec.family not in ("gossip", "custom"):
         return DPSGD()
     strategy: Decentralised = component(config.strategy, "strategy")()

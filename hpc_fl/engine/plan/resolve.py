@@ -14,14 +14,12 @@ calls a configuration ``asked`` up to step 3, and ``config`` from step 4 on. ``R
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from hpc_fl.collectives.cost import Shapes
-from hpc_fl.comm.transport import Transport
+from hpc_fl.collectives.cost import CodecChoice
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_config, check_party_counts
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.config.section import Section
 from hpc_fl.config.training import FROM_PYTHON
-from hpc_fl.engine.plan.auto_codec import measured_choice
 from hpc_fl.engine.plan.collective import preferred_collective
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.errors import ConfigError
@@ -50,10 +48,8 @@ def with_collective(asked: Config, components: Components, ranks: int) -> Config
     collective = preferred_collective(asked, components.own_codec, ranks)
     if collective is None:
         return asked
-    tree = asked.model_dump(mode="json")
-    tree["exchange"]["collective"] = collective
     try:
-        return make_config(tree)
+        return with_exchange(asked, collective=collective)
     except ConfigError:
         return asked
 
@@ -66,25 +62,13 @@ def with_parties(asked: Config, count: int, *, natural: bool = False) -> Config:
     return _with_values(asked, values)
 
 
-def with_codec(counted: Config, shapes: Shapes, transport: Transport) -> tuple[Config, str]:
-    """Step 4: resolve the codec ``auto`` by a short measurement of the network. Every rank must call this.
-
-    Returns:
-        The configuration, validated again for its number of parties, and the reason for the codec.
-
-    Raises:
-        ConfigError: If a setting does not suit the number of parties.
-    """
-    tree = counted.model_dump(mode="json")
-    why = ""
-    if counted.exchange.codec.name == "auto":
-        choice = measured_choice(counted, shapes, transport)
-        tree["exchange"]["codec"] = {"name": choice.codec, **choice.options}
-        why = choice.why
-    config = make_config(tree)
+def with_codec(counted: Config, choice: CodecChoice | None) -> Config:
+    """Step 4: name the codec that ``auto`` has chosen. Raises ConfigError for an unsuitable party count."""
+    keys = {} if choice is None else {"codec": {"name": choice.codec, **choice.options}}
+    config = with_exchange(counted, **keys)
     if problem := next(check_party_counts(config), None):
         raise ConfigError(problem)
-    return config, why
+    return config
 
 
 def with_split(config: Config, settings: Mapping[str, object]) -> Config:
@@ -103,6 +87,13 @@ def with_training(
         "comm.threads": executor.threads,
     }
     return _with_values(config, {key: value for key, value in values.items() if value is not None})
+
+
+def with_exchange(config: Config, **keys: object) -> Config:
+    """Return the configuration with these keys of ``exchange``, or raise ConfigError if it is not valid."""
+    tree = config.model_dump(mode="json")
+    tree["exchange"] |= keys
+    return make_config(tree)
 
 
 def _with_values(section: _S, values: Mapping[str, Any]) -> _S:

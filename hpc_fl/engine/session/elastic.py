@@ -60,9 +60,8 @@ def train_under_ulfm(request: Request, transport: Transport, signals: StopSignal
                 "train --elastic -n N, or hpc-fl run --elastic for a script. On one machine, mpirun "
                 "--with-ft ulfm works too."
             )
-        require_recoverable(
-            request.config, ulfm=transport.size > 1 or request.config.comm.transport != "torch"
-        )
+        is_ulfm = transport.size > 1 or request.config.comm.transport != "torch"
+        require_recoverable(request.config, ulfm=is_ulfm)
     worker = _Worker(request, signals)
     with suppress(Exception):  # The first session meets the same error, and reports it once for all ranks.
         worker.opened = open_lasting_data(request.config, request.dataset)

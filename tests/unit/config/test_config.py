@@ -317,12 +317,12 @@ def test_codec_specification_matches_the_built_codec(codec: str) -> None:
     import torch
 
     from hpc_fl.core.flat import FlatModel
-    from hpc_fl.engine import assemble
+    from hpc_fl.engine.plan.components import build_codec
 
     exchange = load_config(None, [f"exchange.codec={codec}"]).exchange
     if codec in ("mine:codec", "auto"):
         return
-    made = assemble.make_codec(exchange.codec, FlatModel(torch.nn.Linear(40, 30)), seed=0)
+    made = build_codec(exchange.codec, FlatModel(torch.nn.Linear(40, 30)).shared_segments, seed=0)
     assert made.name == exchange.codec.name
     assert getattr(made, "selects", False) == exchange.codec.spec.selects
     assert not (exchange.keeps and made.unbiased)

@@ -129,7 +129,7 @@ def test_the_command_plan_and_the_header_read_the_same_decisions(settings, expec
 
     planned = MemoryPlan(config, 2).buffers
     assert planned.config.exchange == context.config.exchange
-    assert planned.algorithm.compression == context.algorithm.compression
+    assert planned.algorithm == context.algorithm
     assert planned.checkpoint_bytes(nodes=1) == context.checkpoint_bytes
     with pytest.raises(FrozenInstanceError):
         context.algorithm.tracked = ()

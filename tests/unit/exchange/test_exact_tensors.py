@@ -120,7 +120,7 @@ def test_a_huge_exact_update_adds_no_noise_to_its_neighbours(collective, tmp_pat
 )
 def test_the_default_is_the_small_tensors_with_another_rate(groups, exchange, expected):
     asked = config(exchange={"codec": "qtopk"} | exchange, training=grouped(groups))
-    assert algorithm_of(asked, 2, model()).compression.exact == expected
+    assert algorithm_of(asked, 2, model()).exact == expected
 
 
 @pytest.mark.every_case
@@ -145,7 +145,7 @@ def test_a_run_that_cannot_support_the_key_refuses_it_and_has_no_default(exchang
     def exact(patterns):
         section = {"codec": "onebit", "exact": patterns} | exchange
         asked = config(exchange=section, training=grouped({"0.bias": {"lr": 0.5}}), **keys)
-        return algorithm_of(asked, 2, model()).compression.exact
+        return algorithm_of(asked, 2, model()).exact
 
     assert exact(None) == exact([]) == set()
     with pytest.raises(ConfigError, match=r"exchange\.exact"):

@@ -149,9 +149,7 @@ class Ahead(FedAvgM):
 @pytest.mark.parametrize(("kind", "is_ahead"), [("Inherits", False), ("FedAvgM", False), ("Ahead", True)])
 def test_a_users_strategy_starts_from_the_global_model_unless_it_declares_otherwise(kind, is_ahead):
     assert (
-        algorithm_of(
-            config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2
-        ).compression.starts_ahead
+        algorithm_of(config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2).starts_ahead
         == is_ahead
     )
 

@@ -155,8 +155,8 @@ def test_the_shift_follows_the_servers_gain_up_to_a_stable_bound(strategy, facto
     ids=["DP-SGD", "clipping", "own training", "overlap", "unrotated", "FedProx", "own strategy"],
 )
 def test_private_runs_own_code_and_unmeasured_methods_start_from_the_global_model(changes):
-    assert algorithm_of(config(exchange={"codec": "topk"}), 2).compression.starts_ahead
-    assert not algorithm_of(config(**{"exchange": {"codec": "topk"}} | changes), 2).compression.starts_ahead
+    assert algorithm_of(config(exchange={"codec": "topk"}), 2).starts_ahead
+    assert not algorithm_of(config(**{"exchange": {"codec": "topk"}} | changes), 2).starts_ahead
 
 
 @pytest.mark.parametrize(
@@ -191,9 +191,7 @@ ADAM = {"steps": 2, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.0
 )
 def test_only_diloco_with_an_adaptive_optimiser_and_one_bit_starts_further_ahead(changes, residuals):
     asked = config(**{"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}} | changes)
-    write_shift(
-        out := torch.empty(11), X[0], 1.0, make_strategy(asked), {}, algorithm_of(asked, 2).compression.shift
-    )
+    write_shift(out := torch.empty(11), X[0], 1.0, make_strategy(asked), {}, algorithm_of(asked, 2).shift)
     torch.testing.assert_close(out, residuals * X[0])
 
 

@@ -13,23 +13,14 @@ from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import BUILT_IN, CODECS, needs_cupy
-from hpc_fl.config.codecs import CodecSection
-from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import HostFallbackWarning
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.plan.components import build_codec
 from hpc_fl.errors import ConfigError
 
 
-def make_codec(
-    section: CodecSection, model: FlatModel, seed: int, segments: Sequence[Segment] | None = None
-) -> Codec:
-    """Build the configured codec, and check that it can run on the model's devices.
-
-    Args:
-        section: The ``exchange.codec`` section.
-        model: The model whose updates the codec encodes.
-        seed: The seed of the codec's random streams.
-        segments: The parameters that the codec encodes. None means all shared parameters.
+def make_codec(context: ExchangeContext) -> Codec:
+    """Build the planned codec of an exchange, and check that it can run on the model's devices.
 
     Returns:
         The codec. A user's own codec runs on host copies, with a :class:`HostFallbackWarning`, if the model
@@ -38,8 +29,9 @@ def make_codec(
     Raises:
         ConfigError: If the codec's options do not fit the model, or its GPU kernels cannot run.
     """
-    codec = build_codec(section, segments or model.shared_segments, seed)
-    devices = model.layout.devices
+    section = context.algorithm.codec_of(segment.name for segment in context.segments)
+    codec = build_codec(section, context.segments, context.config.seed)
+    devices = context.model.layout.devices
     if type(codec) not in BUILT_IN and (reason := _why_on_host(devices)):
         warnings.warn(
             f"exchange.codec: {section.name} runs on host copies of the updates, because {reason}.",

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -24,41 +24,22 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
-from hpc_fl.core.flat import STATISTICS, Segment
+from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.engine.assemble.exchanges.codec import make_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.plan.collective import sparse_scheme
-from hpc_fl.engine.plan.delay import is_adaptive, uses_feedback
-from hpc_fl.engine.plan.paired import (
-    damping_of,
-    retained_residual,
-)
+from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
+from hpc_fl.engine.plan.paired import damping_of, retained_residual
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
 from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
-from hpc_fl.strategies import Strategy
 from hpc_fl.strategies.delay import momentum_of
 
 _UNCOMPRESSED: Final = (STATISTICS, EXACT_ROWS)
-
-
-@dataclass(frozen=True)
-class _Request:
-    """The context, strategy and parameters for which an exchange is built."""
-
-    context: ExchangeContext
-    strategy: Strategy
-    segments: Sequence[Segment]
-
-    def codec(self) -> Codec:
-        """Build the codec that the plan has for these parameters."""
-        section = self.context.algorithm.compression.codec_of(segment.name for segment in self.segments)
-        return make_codec(section, self.context.model, self.context.config.seed, self.segments)
 
 
 def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
@@ -81,15 +62,8 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {name}: {error}") from error
 
 
-def make_exchange(
-    context: ExchangeContext, strategy: Strategy, segments: Sequence[Segment] | None = None
-) -> Exchange:
-    """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
-
-    Args:
-        context: The model and the ranks that the exchange serves.
-        strategy: The strategy, which names the buffers that are sent.
-        segments: The consecutive parameters that this exchange covers. None means all shared parameters.
+def make_exchange(context: ExchangeContext) -> Exchange:
+    """Build the planned exchange, with its buffers on the model's devices. Every rank must call it.
 
     Raises:
         ConfigError: If the configured components do not fit the model or need a missing package.
@@ -97,18 +71,17 @@ def make_exchange(
     context = replace(context, transport=declare(context.transport, UPDATES))
     config = context.config
     algorithm = context.algorithm
-    plan = algorithm.compression
     model = context.model
 
     # The strategy names the buffers that are sent. Each is laid out like the covered parameters.
-    parameters = segments or model.shared_segments
-    start, stop = (segments[0].start, segments[-1].stop) if segments else (0, model.shared)
-    layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
+    parameters = context.segments
+    start, stop = (parameters[0].start, parameters[-1].stop) if context.fragment else (0, model.shared)
+    layouts = dict.fromkeys(algorithm.strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
 
     # Collect the arguments that every kind of exchange takes.
-    exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
+    exact = ExactRows.of(parameters, algorithm.strategy.travels, algorithm.exact, algorithm.padding)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {
@@ -116,7 +89,7 @@ def make_exchange(
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
-        "sparse": algorithm.codec.selects,
+        "sparse": algorithm.declared.selects,
         "exact_rows": exact,
     }
     if context.is_lean:  # The working model's own memory serves as the send buffer.
@@ -127,10 +100,10 @@ def make_exchange(
         options["tracked"] = algorithm.tracked
         options["damping"] = dict.fromkeys(algorithm.paired if damping < 1 else (), damping)
     if config.exchange.secure is None and config.exchange.delay_compensation is not False:
-        options |= _delay_compensation(context, strategy)
-    if plan.exact:
+        options |= _delay_compensation(context)
+    if algorithm.exact:
         options["undelayed"] = exact.hidden
-        if plan.exact >= {segment.name for segment in model.shared_segments}:
+        if algorithm.exact >= {segment.name for segment in model.shared_segments}:
             options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.
     if config.attack is not None and config.attack.name == "nan" and not model.shared:
         # Without shared parameters there is no update in which the attack could put its NaN.
@@ -138,17 +111,17 @@ def make_exchange(
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
-    plain = partial(build, _Request(context, strategy, parameters))
+    plain = partial(build, context)
     if config.exchange.secure is not None or config.exchange.noise is not None:
         float_sum = partial(_float_sum, context)
-        return make_private_exchange(context, options, parameters, plain=plain, float_sum=float_sum)
-    return plain(options | {"transforms": make_transforms(context, parameters)})
+        return make_private_exchange(context, options, plain=plain, float_sum=float_sum)
+    return plain(options | {"transforms": make_transforms(context)})
 
 
-def _delay_compensation(context: ExchangeContext, strategy: Strategy) -> dict[str, Any]:
+def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:
     """Return the arguments with which an :class:`Exchange` compensates the delay of error feedback."""
     algorithm = context.algorithm
-    local_is_adaptive = is_adaptive(context.config)
+    strategy = algorithm.strategy
 
     def warn(text: str) -> None:
         if context.transport.rank == 0:
@@ -157,16 +130,15 @@ def _delay_compensation(context: ExchangeContext, strategy: Strategy) -> dict[st
     # A guard shrinks the residuals, but paired buffers rely on every residual being sent in full.
     guard = None if algorithm.paired else algorithm.delay.guard(momentum_of(strategy), warn)
     if guard:
-        guard.is_bounded = local_is_adaptive
-    lookahead = algorithm.delay.extrapolation(strategy, local_is_adaptive=local_is_adaptive)
-    if algorithm.compression.bounds_extrapolation:
+        guard.is_bounded = algorithm.is_adaptive
+    lookahead = algorithm.delay.extrapolation(strategy, local_is_adaptive=algorithm.is_adaptive)
+    if algorithm.bounds_extrapolation:
         lookahead = min(lookahead, strategy.longest_lookahead())
     return {"lookahead": lookahead, "guard": guard}
 
 
-def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
+def _dense(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that sums float32 updates with an allreduce."""
-    context = request.context
     collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
     dense_exchange = exchange.DenseExchange(context.transport, collective, **options)
     if isinstance(collective, collectives.AutoDense):
@@ -174,11 +146,10 @@ def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
     return dense_exchange
 
 
-def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
+def _payloads(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that gathers each party's encoded update on every rank."""
-    context = request.context
-    config = request.context.config
-    codec = request.codec()
+    config = context.config
+    codec = make_codec(context)
     encoders: dict[str, exchange.Encoder] = {}
     for name in options["lengths"]:
         if name in _UNCOMPRESSED:
@@ -190,16 +161,15 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
         context.transport,
         encoders,
         collectives.Allgather(context.transport, context.ledger),
-        aggregator=make_aggregator(config, request.strategy),
+        aggregator=make_aggregator(config, context.algorithm.strategy),
         statistics=make_statistics_rule(config),
         **options,
     )
 
 
-def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
+def _reduced(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that sums each rank's updates first, and encodes only these sums."""
-    context = request.context
-    codec = request.codec()
+    codec = make_codec(context)
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
     _require_levels(context)
@@ -209,8 +179,8 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     paired = context.algorithm.paired if context.transport.size > 1 else ()
     retained = 1.0
     if paired:
-        inspected = context.algorithm.inspect_codec(request.segments, context.config.seed)
-        retained = retained_residual(context.config, inspected, request.segments)
+        inspected = context.algorithm.inspect_codec(context.segments, context.config.seed)
+        retained = retained_residual(context.config, inspected, context.segments)
     reductions: dict[str, collectives.Reduction] = {}
     for name in options["lengths"]:
         if name in _UNCOMPRESSED:
@@ -323,7 +293,7 @@ DENSE: Final[dict[str, MakeCollective]] = {
 }
 """The float32 allreduce of each dense algorithm."""
 
-EXCHANGES: Final[dict[str, Callable[[_Request, dict[str, Any]], Exchange]]] = {
+EXCHANGES: Final[dict[str, Callable[[ExchangeContext, dict[str, Any]], Exchange]]] = {
     **dict.fromkeys(REDUCTIONS, _reduced),
     "dense": _dense,
     "allgather": _payloads,

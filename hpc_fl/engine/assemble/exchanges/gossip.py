@@ -39,7 +39,7 @@ def make_gossip_exchange(
     """
     config = context.config
     model = context.model
-    placement = context.placement
+    placement = context.parties.placement
     if strategy.pairwise and any(len(ids) != 1 for ids in placement):
         raise ConfigError(
             f"strategy.name: got {config.strategy.name!r} with {config.parties} parties on {len(placement)} "
@@ -70,7 +70,7 @@ def _mixer_of(
     config = context.config
     section = context.config.exchange
     encoded = length > 1 and name != STATISTICS
-    codec = make_codec(section.codec, context.model, config.seed) if encoded else Identity()
+    codec = make_codec(context) if encoded else Identity()
     # Single helper numbers, such as push-sum's mass, are not clipped. A model of one parameter is.
     clipped = encoded or name == STATISTICS or (length == context.model.shared == 1 and name != MASS)
     if section.gossip.radius is not None and clipped:

@@ -17,7 +17,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
-from hpc_fl.core.flat import STATISTICS, Segment
+from hpc_fl.core.flat import STATISTICS
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.errors import ConfigError
@@ -42,7 +42,6 @@ SumOverRanks = Callable[[Tensor], None]
 def make_private_exchange(
     context: ExchangeContext,
     options: dict[str, Any],
-    segments: Sequence[Segment],
     *,
     plain: Callable[[dict[str, Any]], Exchange],
     float_sum: Callable[[], SumOverRanks],
@@ -52,7 +51,6 @@ def make_private_exchange(
     Args:
         context: The model and the ranks that the exchange serves.
         options: The keyword arguments of :class:`Exchange`, without ``transforms``.
-        segments: The parameters that the exchange covers.
         plain: Builds the exchange that the run would have without either, from such options.
         float_sum: Builds the configured lossless float32 sum.
 
@@ -65,22 +63,19 @@ def make_private_exchange(
     # ``exact`` is the secure sum at full precision. Updates may use one with fewer bits.
     exact = None if section.secure is None else _secure_sum(context, section.secure, bits=32)
     in_sum = _sums_integers(context.config)
-    with_transforms = options | {"transforms": make_transforms(context, segments, exact, in_sum=in_sum)}
+    with_transforms = options | {"transforms": make_transforms(context, exact, in_sum=in_sum)}
     if in_sum:
         return NoisySumExchange(
             transport,
             context.ledger,
-            expected=context.expected,
+            expected=context.cohort.expected(),
             sum_integers=_integer_sum(context, float_sum),
             secure=exact,
             threshold=1.0 if section.secure is None else section.secure.threshold,
-            **_sum_options(context, with_transforms, segments),
+            **_sum_options(context, with_transforms),
         )
 
-    if exact is None:
-        exchange = plain(with_transforms)
-    else:
-        exchange = _secure_exchange(context, exact, with_transforms, segments)
+    exchange = plain(with_transforms) if exact is None else _secure_exchange(context, exact, with_transforms)
     if section.noise is None or section.noise.where != "local":
         return exchange
     # Local noise is added to each update before the exchange that was just built sends it.
@@ -100,9 +95,7 @@ def _sums_integers(config: Config) -> bool:
     )
 
 
-def _secure_exchange(
-    context: ExchangeContext, exact: SecureSum, options: dict[str, Any], segments: Sequence[Segment]
-) -> Exchange:
+def _secure_exchange(context: ExchangeContext, exact: SecureSum, options: dict[str, Any]) -> Exchange:
     section = context.config.exchange.secure
     assert section is not None
     update_sum = exact if section.bits == 32 else _secure_sum(context, section, section.bits)
@@ -116,20 +109,18 @@ def _secure_exchange(
         exact=exact,
         sums={**dict.fromkeys(options["lengths"], update_sum), STATISTICS: exact},
         threshold=section.threshold,
-        **_sum_options(context, options, segments),
+        **_sum_options(context, options),
     )
 
 
-def _sum_options(
-    context: ExchangeContext, options: dict[str, Any], segments: Sequence[Segment]
-) -> dict[str, Any]:
+def _sum_options(context: ExchangeContext, options: dict[str, Any]) -> dict[str, Any]:
     """Add the keyword arguments of :class:`SumExchange` to those of :class:`Exchange`."""
     return options | {
-        "placement": context.placement,
-        "elements": _shared_indices(context, options["lengths"], segments),
+        "placement": context.parties.placement,
+        "elements": _shared_indices(context, options["lengths"]),
         "warmup": context.config.exchange.warmup,
         "opened": context.opened,
-        "secret_cohorts": isinstance(context.cohort, SecretCohort),
+        "secret_cohorts": isinstance(context.drawn, SecretCohort),
         "may_skip": context.config.elastic.enabled and _has_noise_in_masks(context.config),
     }
 
@@ -149,7 +140,7 @@ def _sum_local_state(
         # The last element counts the parties, and is summed in the clear.
         declare(context.transport, TRAINED_PARTIES).allreduce(total[-1:])
         values = total[:-1].float()
-        secure.among([rank for rank, hosted in enumerate(context.placement) if hosted])
+        secure.among([rank for rank, hosted in enumerate(context.parties.placement) if hosted])
         secure.allreduce(values)
         total[:-1] = values
 
@@ -161,16 +152,14 @@ def _sum_local_state(
         )
 
 
-def _shared_indices(
-    context: ExchangeContext, lengths: dict[str, int], segments: Sequence[Segment]
-) -> dict[str, SharedIndices]:
+def _shared_indices(context: ExchangeContext, lengths: dict[str, int]) -> dict[str, SharedIndices]:
     """Return, by buffer, what chooses the indices that all parties send under ``randomk``."""
     section = context.config.exchange
     # Only the options of the codec are used, so its kernels need not be available.
-    codec = context.algorithm.inspect_codec(segments, context.config.seed)
+    codec = context.algorithm.inspect_codec(context.segments, context.config.seed)
     if section.secure is None or not isinstance(codec, compression.RandomK):
         return {}
-    shapes = [segment.shape for segment in segments] if section.secure.elements == "norms" else []
+    shapes = [segment.shape for segment in context.segments] if section.secure.elements == "norms" else []
     decay = section.error_feedback.decay if section.keeps else 0.0
     return {name: SharedIndices(codec, n, decay, shapes) for name, n in lengths.items() if name != STATISTICS}
 
@@ -196,7 +185,7 @@ def _secure_sum(context: ExchangeContext, section: Secure, bits: int) -> SecureS
         raise ConfigError(f"exchange.secure.by: {section.by}: pip install 'hpc_fl[encryption]'")
     from hpc_fl.privacy.encrypted_sum import EncryptedSum
 
-    adders = [rank for rank, hosted in enumerate(context.placement) if not hosted]
+    adders = [rank for rank, hosted in enumerate(context.parties.placement) if not hosted]
     if not adders:
         raise ConfigError(
             f"exchange.secure.by: {section.by} needs a rank without parties, which adds up and has no key. "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +11,6 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS, OPENED_SUMS
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import AdaptiveClipSection
-from hpc_fl.core.flat import Segment
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.plan.components import component
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
 
 def make_transforms(
     context: ExchangeContext,
-    segments: Sequence[Segment],
     secure: SecureSum | None = None,
     *,
     in_sum: bool = False,
@@ -42,7 +39,6 @@ def make_transforms(
 
     Args:
         context: The model and the ranks that the transforms serve.
-        segments: The parameters that the updates cover.
         secure: Sums the numbers that no rank may see singly. None if they may be sent in the clear.
         in_sum: Whether the exchange adds the noise itself, to an integer sum.
         before_noise: Whether to leave out the last two transforms, which are the clipping and the noise.
@@ -56,10 +52,10 @@ def make_transforms(
     # Each transform's factory takes those of these arguments that it has parameters for.
     arguments: dict[str, Any] = {
         "counts": context.counts,
-        "segments": [segment.stop - segment.start for segment in segments],
+        "segments": [segment.stop - segment.start for segment in context.segments],
         "transport": context.transport,
         "ledger": context.ledger,
-        "expected": context.expected,
+        "expected": context.cohort.expected(),
         "add_up": partial(_add_up, context, secure),
     }
     if section.noise is not None and not before_noise:
@@ -115,7 +111,7 @@ def _cohort_for_amplification(context: ExchangeContext) -> SecretCohort | None:
 
     The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
     """
-    cohort = context.cohort
+    cohort = context.drawn
     config = context.config
     noise = context.config.exchange.noise
     # Local noise shows the size of the cohort, and a codec's random choices can show its members.

@@ -286,9 +286,9 @@ class RunBuffers:
             # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
             copies += self._shard_buffers() / self.ranks
 
-        if self.algorithm.compression.starts_ahead and self._is_lean:
+        if self.algorithm.starts_ahead and self._is_lean:
             copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
-        elif self.algorithm.compression.starts_ahead:
+        elif self.algorithm.starts_ahead:
             # Without running statistics or personal parameters, the start fits into the idle residual buffer,
             # unless that lacks a part: the own shard of a split model, or the other slices of a node.
             names = (name for name, _ in self.built.module.named_buffers())
@@ -461,7 +461,7 @@ class RunBuffers:
     @cached_property
     def _exact(self) -> float:
         """The fraction of the shared parameters that bypass the codec."""
-        exact = sum(real_numel(self._trained[name]) for name in self.algorithm.compression.exact)
+        exact = sum(real_numel(self._trained[name]) for name in self.algorithm.exact)
         return exact / max(1, sum(map(prod, self.built.shared_shapes)))
 
     @cached_property
@@ -522,7 +522,7 @@ class RunBuffers:
     @cached_property
     def _codec(self) -> Codec | None:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
-        section = self.algorithm.compression.codec
+        section = self.algorithm.codec
         shapes = self.built.shared_shapes
         if section.name not in CODECS:
             return None
