@@ -1,6 +1,5 @@
 """The set-up decides once: it constructs a user's components at most twice, and all readers agree."""
 
-import json
 import threading
 from collections import Counter
 from dataclasses import FrozenInstanceError
@@ -13,6 +12,7 @@ import hpc_fl
 from hpc_fl.cli.app import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import TopK
+from hpc_fl.engine.advice.header import describe_run, header_of
 from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
@@ -119,13 +119,12 @@ def test_the_command_plan_and_the_header_read_the_same_decisions(settings, expec
     def rank(transport):
         session = Session(config, transport, run_dir=tmp_path)
         session.run()
-        session.close()
         return session.context
 
     context, _ = run_ranks(2, rank)
-    started = json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0])
-    assert expected in started["header"]["codec"]
-    assert f"codec: {started['header']['codec']}\n" in plan(settings)
+    codec = header_of(context, describe_run(context))["codec"]
+    assert expected in codec
+    assert f"codec: {codec}\n" in plan(settings)
 
     planned = MemoryPlan(config, 2).buffers
     assert planned.config.exchange == context.config.exchange

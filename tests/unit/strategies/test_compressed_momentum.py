@@ -1,5 +1,6 @@
 """Server momentum under error feedback: delay compensation, the oscillation guard, and the warnings."""
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -150,9 +151,9 @@ def test_only_the_kinds_of_run_that_lose_accuracy_warn(strategy, optimizer, code
     training = {"optimizer": {"name": optimizer}}
     exchange = {"codec": codec}
     asked = config(strategy=strategy, training=training, exchange=exchange, rounds=rounds)
-    assert [str(advice) in one for one in accuracy_warnings(asked, algorithm_of(asked, 4))] == [True] * (
-        advice is not None
-    )
+    not_ahead = replace(algorithm_of(asked, 4), why_not_ahead="a callback has on_trained")
+    texts = accuracy_warnings(asked, not_ahead)
+    assert [str(advice) in text for text in texts] == [True] * (advice is not None)
     assert not list(accuracy_warnings(asked, algorithm_of(asked, 1))), "one rank encodes nothing"
 
 
