@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from itertools import chain
+from math import ceil
 from pathlib import Path
 
 import torch
@@ -38,13 +39,18 @@ from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.rescue import remove_rescues
+from hpc_fl.engine.advice.header import describe_run, header_of
+from hpc_fl.engine.advice.link_saving import warn_of_full_link
+from hpc_fl.engine.advice.model import model_notices
+from hpc_fl.engine.advice.notices import cluster_notices, run_notices
+from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
-from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble import make_rounds
+from hpc_fl.engine.assemble.context import assemble_run
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
-from hpc_fl.engine.assemble.description import cluster_notices, describe_run, header_of, run_notices
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
@@ -169,7 +175,7 @@ class Session:
                 dataset = elastic.opened
 
             # 3. Build the parties' data, the model and the local training.
-            self.context = make_context(
+            self.context, placed = assemble_run(
                 agreed,
                 transport,
                 Spans(self._trace),
@@ -190,6 +196,10 @@ class Session:
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
+            self._model_notices = list(model_notices(placed, self.context.work.loss))
+            nodes = ceil(transport.size / transport.local_size)
+            self._disk_advice = residual_advice(placed.buffers, nodes)
+            del placed  # The trial's outputs may be large.
 
             # 4. Build the round loop, ``self.federation``.
             self._build(metrics, given, elastic, resume=resume)
@@ -318,11 +328,17 @@ class Session:
         if context.config.student is not None:
             self._student = Student.of(context, context.config.student)
         if not recovery.repeated:
-            self._notes += [*run_notices(context), *context.model_notices]
+            self._notes += [*run_notices(context), *self._model_notices]
             self._notes += cluster_notices(context)
 
         storage = open_storage(
-            context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
+            context,
+            agreement.first.path,
+            agreement.own_folder,
+            self.note,
+            recovery,
+            self._disk_advice,
+            resume=resume,
         )
         if self._is_start and not recovery.repeated:
             require_no_loss(storage, context, resume=resume)
@@ -340,6 +356,7 @@ class Session:
                 context.scorer.resume(initial)
 
         rounds = make_rounds(context, metrics)
+        warn_of_full_link(context)
         if not recovery.repeated:
             self._notes += [*evaluation_notices(context), *own_model_notices(context, rounds.own_test)]
             self._notes += metric_notices(rounds.metrics)

@@ -18,6 +18,7 @@ from hpc_fl.compression.four_bits import FOUR_BITS, short_name
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.engine.assemble.parts import graph_edges, make_cohort
+from hpc_fl.engine.plan.components import make_decentralised
 from hpc_fl.errors import ConfigError
 
 Series = tuple[str, list[Point]]
@@ -114,7 +115,7 @@ def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idl
                 raise ConfigError(f"{config.parties} parties would leave ranks idle")
             # A graph may suit only some numbers of parties. One with groups also depends on their ranks.
             if (topology := config.exchange.topology) is not None and "group" not in topology.options():
-                next(graph_edges(config, ()), None)
+                next(graph_edges(config, make_decentralised(config), ()), None)
             valid.append(point)
         except ConfigError as error:
             skipped.setdefault(str(error), []).append(str(point.ranks))

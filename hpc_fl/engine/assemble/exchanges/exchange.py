@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+import logging
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -23,40 +24,22 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
-from hpc_fl.core.flat import STATISTICS, Segment
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
-from hpc_fl.engine.assemble.exchanges.codec import declared_codec, make_codec, uses_feedback
-from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
-from hpc_fl.engine.assemble.exchanges.delay import compensation_options
+from hpc_fl.engine.assemble.exchanges.codec import make_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.paired import (
-    damping_of,
-    paired_buffers,
-    retained_residual,
-    tracked_buffers,
-)
 from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
+from hpc_fl.engine.plan.paired import damping_of, retained_residual
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
 from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
-from hpc_fl.strategies import Strategy
+from hpc_fl.strategies.delay import momentum_of
 
 _UNCOMPRESSED: Final = (STATISTICS, EXACT_ROWS)
-
-
-@dataclass(frozen=True)
-class _Request:
-    """The context, strategy and parameters for which an exchange is built."""
-
-    context: ExchangeContext
-    strategy: Strategy
-    segments: Sequence[Segment]
-
-    def codec(self) -> Codec:
-        config = self.context.config
-        return make_codec(config.exchange.codec, self.context.model, config.seed, self.segments)
 
 
 def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
@@ -79,47 +62,26 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {name}: {error}") from error
 
 
-def sparse_scheme(section: ExchangeSection) -> str:
-    """Return the sparse sum's scheme. With one level, no choice may depend on where the ranks run."""
-    return "exact" if section.sparse.scheme == "auto" and section.levels == 1 else section.sparse.scheme
-
-
-def make_exchange(
-    context: ExchangeContext,
-    strategy: Strategy,
-    plan: CompressionPlan,
-    segments: Sequence[Segment] | None = None,
-) -> Exchange:
-    """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
-
-    Args:
-        context: The model and the ranks that the exchange serves.
-        strategy: The strategy, which names the buffers that are sent.
-        plan: The encoding, and what bypasses it.
-        segments: The consecutive parameters that this exchange covers. None means all shared parameters.
+def make_exchange(context: ExchangeContext) -> Exchange:
+    """Build the planned exchange, with its buffers on the model's devices. Every rank must call it.
 
     Raises:
         ConfigError: If the configured components do not fit the model or need a missing package.
     """
     context = replace(context, transport=declare(context.transport, UPDATES))
+    config = context.config
+    algorithm = context.algorithm
     model = context.model
 
     # The strategy names the buffers that are sent. Each is laid out like the covered parameters.
-    parameters = segments or model.shared_segments
-    start, stop = (segments[0].start, segments[-1].stop) if segments else (0, model.shared)
-    layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
+    parameters = context.segments
+    start, stop = (parameters[0].start, parameters[-1].stop) if context.fragment else (0, model.shared)
+    layouts = dict.fromkeys(algorithm.strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
 
-    # From here on, the configuration names the codec that the plan has for these parameters.
-    codec = plan.codec_of(segment.name for segment in parameters)
-    section = context.config.exchange.model_copy(update={"codec": codec})
-    config = context.config.model_copy(update={"exchange": section})
-    context = replace(context, config=config)
-
     # Collect the arguments that every kind of exchange takes.
-    tracked = tracked_buffers(config, strategy)
-    exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
+    exact = ExactRows.of(parameters, algorithm.strategy.travels, algorithm.exact, algorithm.padding)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {
@@ -127,26 +89,21 @@ def make_exchange(
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
-        "sparse": declared_codec(config.exchange.codec).selects,
+        "sparse": algorithm.declared.selects,
         "exact_rows": exact,
     }
     if context.is_lean:  # The working model's own memory serves as the send buffer.
         options["memory"] = model.values_with_room()
-    if tracked:  # The parties must learn what the server has really applied of these buffers.
-        damping = damping_of(context, parameters)
-        options["tracked"] = tracked
-        damped_buffers = paired_buffers(config, strategy) if damping < 1 else ()
-        options["damping"] = dict.fromkeys(damped_buffers, damping)
-    if config.exchange.secure is None:
-        options |= compensation_options(
-            context,
-            strategy,
-            tracked=bool(paired_buffers(config, strategy)),
-            bounds_extrapolation=plan.bounds_extrapolation,
-        )
-    if plan.exact:
+    if algorithm.tracked:  # The parties must learn what the server has really applied of these buffers.
+        codec = algorithm.inspect_codec(parameters, config.seed)
+        damping = damping_of(config, codec, parameters, context.transport.size)
+        options["tracked"] = algorithm.tracked
+        options["damping"] = dict.fromkeys(algorithm.paired if damping < 1 else (), damping)
+    if config.exchange.secure is None and config.exchange.delay_compensation is not False:
+        options |= _delay_compensation(context)
+    if algorithm.exact:
         options["undelayed"] = exact.hidden
-        if plan.exact >= {segment.name for segment in model.shared_segments}:
+        if algorithm.exact >= {segment.name for segment in model.shared_segments}:
             options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.
     if config.attack is not None and config.attack.name == "nan" and not model.shared:
         # Without shared parameters there is no update in which the attack could put its NaN.
@@ -154,16 +111,34 @@ def make_exchange(
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
-    plain = partial(build, _Request(context, strategy, parameters))
+    plain = partial(build, context)
     if config.exchange.secure is not None or config.exchange.noise is not None:
         float_sum = partial(_float_sum, context)
-        return make_private_exchange(context, options, parameters, plain=plain, float_sum=float_sum)
-    return plain(options | {"transforms": make_transforms(context, parameters)})
+        return make_private_exchange(context, options, plain=plain, float_sum=float_sum)
+    return plain(options | {"transforms": make_transforms(context)})
 
 
-def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
+def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:
+    """Return the arguments with which an :class:`Exchange` compensates the delay of error feedback."""
+    algorithm = context.algorithm
+    strategy = algorithm.strategy
+
+    def warn(text: str) -> None:
+        if context.transport.rank == 0:
+            print_and_log(__name__, logging.WARNING, f"warning: {text}")
+
+    # A guard shrinks the residuals, but paired buffers rely on every residual being sent in full.
+    guard = None if algorithm.paired else algorithm.delay.guard(momentum_of(strategy), warn)
+    if guard:
+        guard.is_bounded = algorithm.is_adaptive
+    lookahead = algorithm.delay.extrapolation(strategy, local_is_adaptive=algorithm.is_adaptive)
+    if algorithm.bounds_extrapolation:
+        lookahead = min(lookahead, strategy.longest_lookahead())
+    return {"lookahead": lookahead, "guard": guard}
+
+
+def _dense(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that sums float32 updates with an allreduce."""
-    context = request.context
     collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
     dense_exchange = exchange.DenseExchange(context.transport, collective, **options)
     if isinstance(collective, collectives.AutoDense):
@@ -171,11 +146,10 @@ def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
     return dense_exchange
 
 
-def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
+def _payloads(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that gathers each party's encoded update on every rank."""
-    context = request.context
-    config = request.context.config
-    codec = request.codec()
+    config = context.config
+    codec = make_codec(context)
     encoders: dict[str, exchange.Encoder] = {}
     for name in options["lengths"]:
         if name in _UNCOMPRESSED:
@@ -187,24 +161,26 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
         context.transport,
         encoders,
         collectives.Allgather(context.transport, context.ledger),
-        aggregator=make_aggregator(config, request.strategy),
+        aggregator=make_aggregator(config, context.algorithm.strategy),
         statistics=make_statistics_rule(config),
         **options,
     )
 
 
-def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
+def _reduced(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
     """Build the exchange that sums each rank's updates first, and encodes only these sums."""
-    context = request.context
-    codec = request.codec()
+    codec = make_codec(context)
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
-    _require_levels(context, request.strategy)
+    _require_levels(context)
 
     # Paired buffers are accumulated by both the parties and the server, as in SCAFFOLD, so the parties must
     # account for the codec's error. A single rank encodes nothing, and so has no error.
-    paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
-    retained = retained_residual(context, request.segments) if paired else 1.0
+    paired = context.algorithm.paired if context.transport.size > 1 else ()
+    retained = 1.0
+    if paired:
+        inspected = context.algorithm.inspect_codec(context.segments, context.config.seed)
+        retained = retained_residual(context.config, inspected, context.segments)
     reductions: dict[str, collectives.Reduction] = {}
     for name in options["lengths"]:
         if name in _UNCOMPRESSED:
@@ -224,13 +200,13 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     )
 
 
-def _require_levels(context: ExchangeContext, strategy: Strategy) -> None:
+def _require_levels(context: ExchangeContext) -> None:
     """Raise :class:`ConfigError` if two levels are set, but a node's residual would be misplaced or lost."""
     config = context.config
     got = "exchange.levels: got 2"
     if config.exchange.levels == 1:
         return
-    if paired_buffers(config, strategy):
+    if context.algorithm.paired:
         raise ConfigError(
             f"{got}, but with this strategy and cohort, parties must account for the compression error of "
             "their own rank's message. Remove exchange.levels."
@@ -317,7 +293,7 @@ DENSE: Final[dict[str, MakeCollective]] = {
 }
 """The float32 allreduce of each dense algorithm."""
 
-EXCHANGES: Final[dict[str, Callable[[_Request, dict[str, Any]], Exchange]]] = {
+EXCHANGES: Final[dict[str, Callable[[ExchangeContext, dict[str, Any]], Exchange]]] = {
     **dict.fromkeys(REDUCTIONS, _reduced),
     "dense": _dense,
     "allgather": _payloads,
