@@ -3,7 +3,8 @@
     root/best/round-00000007/    the files of a checkpoint, with only the tensors that an export reads
 
 The highest round there is the best one. An earlier one stays while it is the best up to the newest
-checkpoint, because a killed run resumes from that checkpoint.
+checkpoint, because a killed run resumes from that checkpoint. If a job's last round is the best, its
+checkpoint is only marked as such, and a resume writes the folder.
 """
 
 import logging
@@ -42,15 +43,25 @@ class BestStore:
         """Whether this is the rank whose snapshots' ``model`` is written."""
         return self._ranks.rank == 0
 
-    def resume_from(self, round: int) -> list[int]:
-        """Remove the rounds after ``round``, which the run trains again, and return the others."""
+    def resume_from(self, round: int, *, continues: bool) -> list[int]:
+        """Remove the rounds after ``round``, which the run trains again, and return the others.
+
+        They include a checkpoint that is marked as the best, unless the run ``continues`` from that one.
+        """
 
         def remaining() -> list[int]:
             layout.recover(self._folder)
             for later in layout.rounds(self._folder):
                 if later > round:
                     layout.discard(self._folder / layout.folder_name(later))
-            return layout.rounds(self._folder)
+            kept = layout.rounds(self._folder)
+            marked = layout.marked_best(self._root)
+            if marked is None or (marked == round and continues):
+                return kept
+            if marked > round:
+                (self._root / layout.BEST).unlink()
+                return kept
+            return [*kept, marked]
 
         return on_root(self._ranks, remaining)
 

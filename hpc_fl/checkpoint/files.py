@@ -110,6 +110,7 @@ class Manifest:
         stateless: The ids of the parties without state, as (start, stop, step) ranges.
         run_format: The version of the tensors' format; see :mod:`hpc_fl.checkpoint.migrations`.
         empty: The ids of the parties whose state has no tensor, as such ranges. They need no file.
+        model_starts: See :class:`~hpc_fl.checkpoint.store.Snapshot`.
     """
 
     round: int
@@ -119,6 +120,7 @@ class Manifest:
     stateless: list[tuple[int, int, int]] = field(default_factory=list)
     run_format: int = migrations.FORMAT
     empty: list[tuple[int, int, int]] = field(default_factory=list)
+    model_starts: dict[str, int] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest file; CheckpointError when `meta` is not JSON with string keys."""

@@ -5,9 +5,9 @@ root/round-00000013.tmp-1f2e/    one being written or removed, or what a killed 
 root/round-00000012.replaced/    for a moment, while round 12 is written a second time
 root/round-00000014/timed        an empty file: only the clock has asked for this checkpoint
 root/best/round-00000007/        the model of the best round (see best_store)
-root/best.json                   the round of a checkpoint that is marked as the best, as in runs up to format
-                                 14; it is installed inside that checkpoint and then moved here, so that no
-                                 kill separates the two
+root/best.json                   the round of a checkpoint that is marked as the best, such as a job's last;
+                                 it is installed inside that checkpoint and then moved here, so that no kill
+                                 separates the two
 """
 
 import json
@@ -117,7 +117,7 @@ def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = No
     present = [round for round in rounds(root) if among is None or round in among]
     kept = [round for round in present if round <= newest]
     superseded = present[len(kept) :]
-    best_round = _marked_best(root)
+    best_round = marked_best(root)
     if best_round in superseded:
         (root / BEST).unlink()
 
@@ -133,22 +133,27 @@ def prune_best(root: Path) -> None:
     best_rounds = rounds(root / BEST_ROUNDS)
     newest_checkpoint = max(rounds(root), default=0)
     checkpointed = [round for round in best_rounds if round <= newest_checkpoint]
-    if checkpointed:
+    marked = marked_best(root)
+    if marked is not None and marked > max(checkpointed, default=-1):
+        checkpointed.append(marked)
+    elif checkpointed:
         (root / BEST).unlink(missing_ok=True)
-    for round in best_rounds[:-1]:
-        if round not in checkpointed[-1:]:
+    needed = {*checkpointed[-1:], max(checkpointed + best_rounds, default=0)}
+    for round in best_rounds:
+        if round not in needed:
             discard(root / BEST_ROUNDS / folder_name(round))
 
 
 def best_folder(root: Path) -> Path | None:
     """Return the folder with the model of the best round, or None if there is none."""
-    if best_rounds := rounds(root / BEST_ROUNDS):
-        return root / BEST_ROUNDS / folder_name(best_rounds[-1])
-    marked = _marked_best(root)
-    return root / folder_name(marked) if marked is not None and marked in rounds(root) else None
+    folders = {round: root / BEST_ROUNDS / folder_name(round) for round in rounds(root / BEST_ROUNDS)}
+    marked = marked_best(root)
+    if marked is not None and marked in rounds(root):
+        folders.setdefault(marked, root / folder_name(marked))
+    return folders[max(folders)] if folders else None
 
 
-def _marked_best(root: Path) -> int | None:
+def marked_best(root: Path) -> int | None:
     """Return the round in best.json; None when there is no such file or it cannot be understood."""
     try:
         round = json.loads((root / BEST).read_bytes())["round"]

@@ -28,6 +28,8 @@ FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
     "pt": write_torch_file,
 }
 """The writer of each export format."""
+TIED: Final = "tied"
+"""The key, in a best round's metadata, of the second result of :func:`without_tied`."""
 
 
 def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetensors") -> Path:
@@ -100,8 +102,19 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
         if (record := manifest.files.get(MODEL)) is None:
             return None
         state = open_frozen(folder, manifest.meta) | open_tensors(folder / MODEL, record)
+        state |= {key: state[stored] for key, stored in manifest.meta.get(TIED, {}).items()}
         state = dict(sorted(state.items()))
         return state if lazy else materialize_all(state)
+
+
+def without_tied(
+    state: Mapping[str, Tensor], aliases: Mapping[str, str]
+) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return ``state`` with each tied tensor once, and for each omitted key the key that has its tensor."""
+    tied = {
+        key: name for key, name in aliases.items() if key in state and name in state and name not in aliases
+    }
+    return {key: tensor for key, tensor in state.items() if key not in tied}, tied
 
 
 def lacks_frozen_weights(folder: Path) -> bool:

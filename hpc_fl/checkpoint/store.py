@@ -1,6 +1,7 @@
 """Checkpoints written by any number of ranks and read by any other number.
 
-    root/round-00000012/server.safetensors         the state that all ranks share; written by rank 0
+    root/round-00000012/server.safetensors         the state that all ranks share, without the weights that
+                                                   the next file has (see model_ranges); written by rank 0
                         model.safetensors          the module's state, for its users (see export), without
                                                    the frozen weights that all checkpoints share (see frozen)
                         pretrained.safetensors     for a model of transformers or PEFT (see pretrained)
@@ -40,6 +41,7 @@ from hpc_fl.checkpoint.files import (
 from hpc_fl.checkpoint.frozen import write_frozen
 from hpc_fl.checkpoint.lazy import materialize_all
 from hpc_fl.checkpoint.migrations import FORMAT
+from hpc_fl.checkpoint.model_ranges import with_ranges, without_ranges
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.checkpoint.writing import write_files
 from hpc_fl.comm.gate import declare
@@ -67,9 +69,11 @@ class Snapshot:
         meta: JSON metadata. Keys must be strings, and tuples are read back as lists.
         hosted: The ids of all parties on this rank, with or without state, so that a party missing from a
             checkpoint can be detected.
-        model: The module's ``state_dict`` for export. Resuming does not read it.
+        model: The module's ``state_dict`` for export.
         format: The version of the tensors' format; see :mod:`hpc_fl.checkpoint.migrations`.
         pretrained: What an export for ``from_pretrained`` needs, if anything. Resuming does not read it.
+        model_starts: The tensors of ``model`` that are bitwise identical to a range of ``tensors["params"]``,
+            each with the start of its range. Those values are written only once.
     """
 
     round: int
@@ -80,6 +84,7 @@ class Snapshot:
     model: dict[str, Tensor] = field(default_factory=dict)
     format: int = FORMAT
     pretrained: dict[str, Tensor] = field(default_factory=dict)
+    model_starts: dict[str, int] = field(default_factory=dict)
 
     def materialized(self) -> "Snapshot":
         """Return this snapshot with every lazy tensor read into host memory."""
@@ -288,7 +293,7 @@ def write_part(folder: Path, snapshot: Snapshot, rank: int, *, shared: bool) -> 
     """Write the rank's parties, and the ``shared`` files if asked. Return JSON for :func:`install_parts`."""
     tensors_by_file: dict[str, Mapping[str, Tensor]] = {}
     if shared:
-        tensors_by_file[SERVER] = snapshot.tensors
+        tensors_by_file[SERVER] = without_ranges(snapshot.tensors, snapshot.model, snapshot.model_starts)
         tensors_by_file[MODEL] = snapshot.model
         if snapshot.pretrained:
             tensors_by_file[PRETRAINED] = snapshot.pretrained
@@ -347,7 +352,16 @@ def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
 
     stateless = [id_range for part in parts for id_range in part["stateless"]]
     empty = [id_range for part in parts for id_range in part["empty"]]
-    return Manifest(snapshot.round, snapshot.meta, files, parties, stateless, snapshot.format, empty)
+    return Manifest(
+        snapshot.round,
+        snapshot.meta,
+        files,
+        parties,
+        stateless,
+        snapshot.format,
+        empty,
+        snapshot.model_starts,
+    )
 
 
 def read_manifest(folder: Path) -> Manifest:
@@ -372,6 +386,9 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
     """
     manifest = read_manifest(folder)
     tensors = open_tensors(folder / SERVER, manifest.files[SERVER])
+    if starts := manifest.model_starts:
+        model = open_tensors(folder / MODEL, manifest.files[MODEL], starts.__contains__)
+        tensors = with_ranges(tensors, model, starts)
 
     # A party's state is in a file, or empty. Each file is opened once, for all parties that it holds.
     listed = manifest.parties.keys() | set(_ids_in(manifest.empty).tolist())

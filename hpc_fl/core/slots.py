@@ -167,6 +167,15 @@ def as_bytes(tensor: Tensor) -> Tensor:
     return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)
 
 
+def bitwise_equal(first: Tensor, second: Tensor) -> bool:
+    """Return whether two tensors on one device have the same bytes, in row-major order."""
+    sides = as_bytes(first), as_bytes(second)
+    # torch compares one element at a time, so wide elements are several times as fast.
+    if all(len(side) % 4 == 0 and side.storage_offset() % 4 == 0 for side in sides):
+        return torch.equal(*(side.view(torch.int32) for side in sides))
+    return torch.equal(*sides)
+
+
 def with_own_storage(view: Tensor, offset: int = 0) -> Tensor:
     """Return a tensor on the memory of the contiguous ``view`` whose storage covers exactly that memory.
 

@@ -85,7 +85,7 @@ class RoundCheckpoints:
         self._first_round = rounds_done
         is_missing = self._unsaved is not None
         self._unsaved = None
-        self._resume_best(rounds_done)
+        self._resume_best(rounds_done, continues=continues)
         pending = PendingCheckpoint(
             due=is_missing,
             best=is_missing and self._best_round == rounds_done,
@@ -101,9 +101,9 @@ class RoundCheckpoints:
                 self._write(rounds_done)
         return stop_of_callback
 
-    def _resume_best(self, rounds_done: int) -> None:
+    def _resume_best(self, rounds_done: int, *, continues: bool) -> None:
         """Make the stored best round that of the restored state. A kill may have come before or after it."""
-        kept_here = self._checkpointer.best.resume_from(rounds_done)
+        kept_here = self._checkpointer.best.resume_from(rounds_done, continues=continues)
         if self._best_round is None:
             return
         kept_by_rank = allgather_json(self._world, kept_here)
@@ -145,9 +145,11 @@ class RoundCheckpoints:
             if is_scored_stop and self._settings.best and self._best is None:
                 self._best_round = rounds_done
 
+            is_best = self._best_round == rounds_done
+            ends_with_best = is_best and pending.due and not decision.continues
             if pending.due or decision.is_timed:
-                self._write(rounds_done, timed=not pending.due)
-            if self._best_round == rounds_done:
+                self._write(rounds_done, timed=not pending.due, marks_best=ends_with_best)
+            if is_best and not ends_with_best:
                 # An evaluation may have written private values into the weights that it has scored.
                 self._write_best(rounds_done, is_evaluated=not self._is_private)
         return stop_of_callback
@@ -179,13 +181,13 @@ class RoundCheckpoints:
         with self._spans("checkpoint"):
             self._checkpointer.write_best(rounds_done, meta, is_evaluated=is_evaluated)
 
-    def _write(self, rounds_done: int, *, timed: bool = False) -> None:
+    def _write(self, rounds_done: int, *, timed: bool = False, marks_best: bool = False) -> None:
         began = time.perf_counter()
         with self._spans("checkpoint"), self._clock.timing("checkpoint"):
             meta = self.meta()
             if timed:
                 meta[TIMED] = True
-            path = self._checkpointer.write(rounds_done, meta)
+            path = self._checkpointer.write(rounds_done, meta, best=marks_best)
         now = time.perf_counter()
         is_best = self._best_round == rounds_done
         self._recorder.emit(CheckpointWritten(rounds_done, path, is_best, now - began))

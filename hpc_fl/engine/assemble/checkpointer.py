@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
 from hpc_fl.checkpoint.best_store import BestStore
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
-from hpc_fl.checkpoint.model_file import PARTY_MODEL_PREFIXES, is_of_party_model
+from hpc_fl.checkpoint.model_file import PARTY_MODEL_PREFIXES, TIED, is_of_party_model, without_tied
+from hpc_fl.checkpoint.model_ranges import PARAMS, exact_keys
 from hpc_fl.checkpoint.pretrained import PretrainedFolder
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
@@ -99,15 +100,33 @@ class Checkpointer:
             self._store.write_frozen(frozen.file, tensors, self._world, remote.turn)
             self._has_stored_frozen = True
 
-    def write(self, round_: int, meta: dict[str, Any]) -> Path:
-        """Write the checkpoint of a round with the given metadata, and return its folder."""
+    def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
+        """Write a round's checkpoint, and return its folder. With ``best``, it stands for the best round."""
         self.best.wait()  # The metadata name the best round, so a resume must find that round.
         remote = RemoteTensors(self._context.party)
-        snapshot = self._snapshot_for_files(round_, meta, self._rounds.state(), remote)
-        folder = self._store.write(snapshot, self._world, turn=remote.turn)
+        state = self._rounds.state()
+        snapshot = self._snapshot_for_files(round_, meta, state, remote)
+        snapshot.model_starts = self._model_starts(state.shared[PARAMS], snapshot)
+        folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
         self.best.prune()
         self._model_file = folder / MODEL if self._spread else None
         return folder
+
+    def _model_starts(self, params: Tensor, snapshot: Snapshot) -> dict[str, int]:
+        """Return the snapshot's ``model_starts``, given this rank's part of the loaded global model."""
+        if self._assembles or PARAMS not in snapshot.tensors:
+            return {}
+        keys = exact_keys(self._context.model, params)
+        if self._context.party is not None:
+            for of_rank in allgather_json(self._context.party, keys):
+                keys |= of_rank
+        starts = {}
+        start = 0
+        for name, stop in self._layout["layout"]:
+            if keys.get(name) in snapshot.model and stop > start:
+                starts[keys[name]] = start
+            start = stop
+        return starts
 
     def write_best(self, round_: int, meta: dict[str, Any], *, is_evaluated: bool) -> None:
         """Keep what an export needs of the round, in the background if that takes no copy of a large model.
@@ -122,6 +141,7 @@ class Checkpointer:
         remote = RemoteTensors(context.party)
         snapshot = self._snapshot_for_files(round_, meta, self._exported_state(is_evaluated), remote)
         snapshot.tensors = {}
+        snapshot.model, snapshot.meta[TIED] = without_tied(snapshot.model, snapshot.meta["aliases"])
 
         is_small = sum(tensor.nbytes for tensor in snapshot.model.values()) <= _COPIED_BYTES
         can_lend = isinstance(rounds, GlobalModelRounds) and not self._assembles

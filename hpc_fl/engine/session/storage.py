@@ -68,8 +68,8 @@ def open_storage(
     path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
     folder = RunDir(path)
 
-    # A checkpoint holds at least the flat parameters and the model file.
-    checkpoint_bytes = 2 * int(context.model.share.together(torch.tensor([4 * context.model.n])))
+    # A checkpoint holds at least the global model.
+    checkpoint_bytes = int(context.model.share.together(torch.tensor([4 * context.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
         parameters = context.model.module.parameters()
         frozen = sum(param.nbytes for param in parameters if not (param.requires_grad or is_packed(param)))

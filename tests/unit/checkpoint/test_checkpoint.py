@@ -197,7 +197,7 @@ def test_a_runs_best_round_supersedes_the_checkpoint_that_was_marked(tmp_path: P
     best_rounds = BestStore(tmp_path, solo())
     best_rounds.write(sample(3, 0, 1), nullcontext)
     assert (store.rounds(), store.best()) == ([1, 2], 3)
-    assert best_rounds.resume_from(2) == []
+    assert best_rounds.resume_from(2, continues=True) == [1]
     assert store.best() == 1
 
     store.write(sample(3, 0, 1), solo())

@@ -198,7 +198,8 @@ def test_damage_to_one_party_sends_all_ranks_back_to_the_previous_checkpoint(tmp
 
 @pytest.mark.slow
 def test_a_resume_without_rounds_keeps_an_intact_checkpoint_and_repairs_a_damaged_model(tmp_path):
-    changes = {"rounds": 1, "exchange": {"codec": "lowrank"}}
+    # The model file does not have the float32 values of bf16 weights, so a resume does not depend on it.
+    changes = {"rounds": 1, "exchange": {"codec": "lowrank"}, "training": {"dtype": "bfloat16"}}
     (expected,) = on_ranks(tmp_path, None, plain, **changes)
     folder = find_checkpoint(tmp_path)
     before = {file: file.read_bytes() for file in folder.iterdir()}
