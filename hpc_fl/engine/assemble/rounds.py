@@ -203,10 +203,10 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     model = context.model
     parties = context.parties
 
-    # Build the exchange and the scheduler. A lean rank saves GPU memory by sending from its working model.
+    # Build the exchange and the scheduler. A lean rank saves memory by sending from its working model.
     opened = make_opened_sums(context)
     is_lean = context.training_placement.division is None and lean.is_lean(
-        config, model.device, len(parties.store), context.transport.size, own_hooks=context.own_hooks
+        config, model.device, model.n, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )
     exchange = make_exchange(ExchangeContext(**vars(context), opened=opened, is_lean=is_lean))
     scheduler, cohort, executor = make_scheduler(

@@ -422,7 +422,9 @@ class RunBuffers:
 
     @cached_property
     def _is_lean(self) -> bool:
-        return lean.is_lean(self.config, self.device, self.hosted, self.ranks, own_hooks=self.own_hooks)
+        return lean.is_lean(
+            self.config, self.device, self._elements, self.hosted, self.ranks, own_hooks=self.own_hooks
+        )
 
     @property
     def _gossip(self) -> bool:

@@ -1,8 +1,8 @@
-"""Decides which ranks take the lean path, which saves GPU memory and changes no result.
+"""Decides which ranks take the lean path, which saves memory and changes no result.
 
 On that path, the working model is also the outbox, and a reduction keeps one residual instead of two. The
 start of step-ahead error feedback is computed twice instead of being stored. The further passes over the
-model would be noticeable on a CPU, so only GPUs take them.
+model would be noticeable in the short rounds of a small model on a CPU, which has little memory to save.
 """
 
 from typing import Final
@@ -23,6 +23,8 @@ _ALLOWED: Final = (
     | o.choices("exchange.transforms", "clip adaptive_clip")
 )
 """The options under which nothing keeps an update, or uses the working model before the server step."""
+_LEAST_ON_CPU: Final = 1 << 24
+"""The elements of the smallest model that takes the path on a CPU. It saves 64 MiB or more."""
 
 
 def is_alone_on_gpu(device: torch.device, hosted: int) -> bool:
@@ -30,10 +32,13 @@ def is_alone_on_gpu(device: torch.device, hosted: int) -> bool:
     return device.type == "cuda" and hosted == 1
 
 
-def is_lean(config: Config, device: torch.device, hosted: int, ranks: int, *, own_hooks: bool) -> bool:
+def is_lean(
+    config: Config, device: torch.device, elements: int, hosted: int, ranks: int, *, own_hooks: bool
+) -> bool:
     """Return whether a rank takes the lean path. ``own_hooks`` says that a callback sees local training."""
     return (
-        is_alone_on_gpu(device, hosted)
+        hosted == 1
+        and (device.type == "cuda" or elements >= _LEAST_ON_CPU)
         and config.parties <= ranks  # Otherwise, other ranks' parties may train here too.
         and config.mode in (Mode.SYNCHRONOUS, Mode.DEADLINE)
         and config.exchange.carrier != "allgather"

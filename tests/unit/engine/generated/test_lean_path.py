@@ -1,6 +1,6 @@
-"""The lean path of a GPU's only party changes no bit, in runs that are drawn from a seed.
+"""The lean path of a rank's only party changes no bit, in runs that are drawn from a seed.
 
-The tests force that path on the CPU, where many runs are affordable. `HPC_FL_DRAWS=1000` runs more draws.
+The tests force that path on tiny models, where many runs are affordable. `HPC_FL_DRAWS=1000` runs more.
 """
 
 import os
@@ -88,6 +88,7 @@ def late_party(monkeypatch):
 
 def force_lean(patch):
     patch.setattr(lean, "is_alone_on_gpu", lambda _, hosted: hosted == 1)
+    patch.setattr(lean, "_LEAST_ON_CPU", 0)
 
 
 def bits(state):
@@ -198,7 +199,16 @@ def test_a_callback_may_hold_what_it_is_given(make, tmp_path, monkeypatch):
 )
 def test_code_that_may_keep_an_update_rules_the_path_out(keys):
     def is_lean(keys):
-        return lean.is_lean(config(**{"parties": 2} | keys), torch.device("cuda"), 1, 2, own_hooks=False)
+        return lean.is_lean(config(**{"parties": 2} | keys), torch.device("cuda"), 9, 1, 2, own_hooks=False)
 
     assert is_lean({})
     assert not is_lean(keys)
+
+
+@pytest.mark.parametrize(
+    ("elements", "hosted", "expected"), [(10**8, 1, True), (10**8, 2, False), (10**5, 1, False)]
+)
+def test_on_a_cpu_only_a_large_model_takes_the_path(elements, hosted, expected):
+    assert (
+        lean.is_lean(config(parties=2), torch.device("cpu"), elements, hosted, 2, own_hooks=False) == expected
+    )
