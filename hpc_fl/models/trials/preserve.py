@@ -9,9 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hpc_fl.core.huge_pages import host_copy
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.packed import inner_tensors, is_packed
-from hpc_fl.core.slots import as_bytes, checksum, named_tensors
+from hpc_fl.core.slots import as_bytes, bitwise_equal, checksum, named_tensors
 from hpc_fl.models.deferred import DeferredTensor, materialize
 
 Digest = tuple[tuple[int, ...], torch.dtype, int]
@@ -237,7 +238,7 @@ def _snapshot(buffer: Tensor) -> Tensor:
         return deepcopy(buffer.detach())
     if is_packed(buffer):
         return _bytes_on_host(buffer)
-    return buffer.detach().to("cpu", copy=True)
+    return host_copy(buffer)
 
 
 def _copy_back(tensor: Tensor, saved: Tensor) -> None:
@@ -258,4 +259,4 @@ def _equal(tensor: Tensor, saved: Tensor) -> bool:
     if len(values) == 2 and values[0] == values[1]:
         return True
     has_shape = is_packed(tensor) or tensor.shape == saved.shape
-    return has_shape and torch.equal(_bytes_on_host(tensor), _bytes_on_host(saved))
+    return has_shape and bitwise_equal(_bytes_on_host(tensor), _bytes_on_host(saved))

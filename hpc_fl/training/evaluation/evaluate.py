@@ -260,18 +260,17 @@ class Evaluator:
     def score_initial(self) -> None:
         """Set :attr:`initial` to the test scores of the model as it is. Every rank must call this.
 
-        This also tries the user's metrics, as :meth:`try_metrics` does.
+        This also tries the user's metrics, as :meth:`try_metrics` does. The caller undoes what the forward
+        passes write to the weights, as ``nn.Embedding(max_norm=...)`` does.
         """
         if self.function is not None:
             self.initial = self._function_scores_as_built(self.function)
             return
-        values = self.model.values.clone()
         with evaluation_mode(self.model.module):
             sums, metrics = self._shared_sums()
         if not self.pooling.withholds_all:
             loss, accuracy, f1 = scores_of(self.pooling.add(sums))
             self.initial = Scores(loss, accuracy, None, f1=f1, metrics=metrics)
-        self.model.load(values)  # A forward pass may write to weights, as nn.Embedding(max_norm=...) does.
 
     def _function_scores_as_built(self, function: FunctionScorer) -> Scores:
         with evaluation_mode(self.model.module):
