@@ -16,7 +16,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "pretrained": Benchmark(
         "Fine-tuning a pretrained language model, against a hand-written mpi4py loop.",
-        90, "model=tiny links=shared rounds=3 steps=2 seeds=0", {
+        65, "model=tiny links=shared rounds=3 steps=2 seeds=0", {
         "model": (
             "distilbert/distilgpt2",
             "A causal language model's name on the Hugging Face hub, or its folder. tiny needs no download.",
@@ -29,13 +29,19 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "loop,dense,fourbit,no_feedback",
             "The hand-written loop; train without compression; with 4 bits; also without error feedback.",
         ),
-        "rounds": ("7", ROUNDS),
+        "rounds": ("5", ROUNDS),
         "steps": ("8", "Local steps of a round."),
         "batch": ("4", "Rows of a batch."),
         "length": ("32", "Tokens of a row."),
         "test": ("16", "Held-out rows."),
         "text": ("", "A text file (default: the topics of Python's documentation)."),
         "seeds": SEEDS,
+    }),
+    "commands": Benchmark(
+        "Time of train, a resume, export, plan and compare, against the least work that each needs.",
+        20, "tasks=mlp times=1", {
+        "tasks": ("mlp,flan-t5,vit", "A small MLP; flan-t5-small with LoRA; a ViT under gossip."),
+        "times": ("3", "Repetitions of each command."),
     }),
     "cnn": Benchmark(
         "Local training of the built-in CNN, against the usual order and layout of its layers.",

@@ -41,12 +41,25 @@ ROUND_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {
     (FOURBIT, 1e8): 0.45,
 }
 """The largest ratio of a round to the loop's, by the run and by the link or its bits per second."""
+JOB_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {
+    (DENSE, SHARED): 1.05,
+    (FOURBIT, 1e9): 0.97,
+}
+"""Likewise for the whole job, if it has the default number of rounds."""
+ENDS_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {(FOURBIT, 1e9): 0.5}
+"""The longest time before the first round and after the last, in rounds of the loop."""
+MEMORY_TARGETS: Final[Mapping[str, float]] = {DENSE: 1.3, FOURBIT: 1.6}
+"""The largest ratio of a run's peak memory to the loop's."""
+FOLDER_TARGET: Final = 12.0
+"""The most bytes for each parameter in the folder of a dense run of the default number of rounds."""
 LOSS_TARGET: Final = 1.005
 """The largest ratio of the loss with ``fourbit`` to the dense run's."""
 _LOSS_TARGET_ROUNDS: Final = 10
 _RANKS: Final = 2
 _PROGRAM: Final = Path(__file__).with_name("job.py")
 _ROUND: Final = "a round"
+_JOB: Final = "the whole job"
+_MEMORY: Final = "peak memory"
 _LOSS: Final = "held-out loss"
 
 
@@ -72,8 +85,8 @@ _QUANTITIES: Final[Mapping[str, _Quantity]] = {
     "the fastest round": _Quantity("s", lambda measured: min(measured.rounds), min),
     "the slowest round": _Quantity("s", lambda measured: max(measured.rounds), max),
     "after the last round": _Quantity("s", lambda measured: measured.after),
-    "the whole job": _Quantity("s", lambda measured: measured.before + sum(measured.rounds) + measured.after),
-    "peak memory": _Quantity("MB", lambda measured: measured.peak_bytes / 1e6),
+    _JOB: _Quantity("s", lambda measured: measured.before + sum(measured.rounds) + measured.after),
+    _MEMORY: _Quantity("MB", lambda measured: measured.peak_bytes / 1e6),
     "run folder": _Quantity("MB", lambda measured: measured.folder_bytes / 1e6),
     _LOSS: _Quantity("nats", lambda measured: measured.loss, fmean),
 }
@@ -200,7 +213,19 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         targets = {}
         if is_default_job and job.rounds >= Job.rounds:
             targets[_ROUND] = ROUND_TARGETS.get((name, rate))
+            targets[_MEMORY] = MEMORY_TARGETS.get(name)
+        if job == Job():
+            targets[_JOB] = JOB_TARGETS.get((name, rate))
         records += [record(name, title, LOOP, targets.get(title)) for title in _QUANTITIES]
+        if job == Job() and LOOP in measured and (name, rate) in ENDS_TARGETS:
+            records.append(
+                _ends_record(f"{link}, {name}", measured[name], measured[LOOP], ENDS_TARGETS[name, rate])
+            )
+        if job == Job() and name == DENSE:
+            size = max(run.folder_bytes / run.parameters for run in measured[name])
+            records.append(
+                Record.at_most(f"{link}, {name}: run folder, for a parameter", size, FOLDER_TARGET, "B")
+            )
     if LOOP in measured:
         records.append(_exchange_record(link, measured[LOOP]))
     if DENSE in measured and NO_FEEDBACK in measured:
@@ -209,6 +234,17 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         has_target = is_default_job and job.rounds >= _LOSS_TARGET_ROUNDS
         records.append(record(FOURBIT, _LOSS, DENSE, LOSS_TARGET if has_target else None))
     return records
+
+
+def _ends_record(
+    case: str, runs: Sequence[Measurement], loops: Sequence[Measurement], target: float
+) -> Record:
+    """Compare the time before the first round and after the last with a round of the loop."""
+    seconds = median(run.before + run.after for run in runs)
+    round_seconds = _QUANTITIES[_ROUND].of_runs(loops)
+    return Record.of(
+        f"{case}: the start and the end", seconds, "a round of the loop", round_seconds, target, ranks=_RANKS
+    )
 
 
 def _exchange_record(link: str, loops: Sequence[Measurement]) -> Record:

@@ -24,6 +24,7 @@ from pydoc_data.topics import topics
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+import psutil
 import torch
 from safetensors.torch import save_file
 from torch import Tensor, distributed, nn
@@ -66,7 +67,7 @@ class Job:
 
     model: str = "distilbert/distilgpt2"
     text: str = ""
-    rounds: int = 7
+    rounds: int = 5
     steps: int = 8
     batch: int = 4
     length: int = 32
@@ -81,7 +82,7 @@ class Measurement(NamedTuple):
         before: The time before the first round, which includes loading the model.
         rounds: The time of each round, which ends after its evaluation.
         after: The time from the last round's evaluation until all ranks have finished.
-        peak_bytes: The largest peak of a rank's resident memory.
+        peak_bytes: The most that the job has added to a rank's resident memory.
         folder_bytes: The size of the run folder.
         loss: The final loss on the held-out rows, in nats.
         parameters: The number of the model's parameters.
@@ -135,6 +136,7 @@ def measure(run: str, folder: Path, job: Job) -> Measurement:
             # A part of the buffer would not do: Open MPI's allreduce falls behind only on a large one.
             chosen = fastest_allreduce(world, allreduces, parameters)
 
+        idle_bytes = psutil.Process().memory_info().rss
         world.Barrier()
         began = time.perf_counter()
         if run == LOOP:
@@ -145,12 +147,12 @@ def measure(run: str, folder: Path, job: Job) -> Measurement:
         ended = time.perf_counter()
 
     exchanges_by_round = zip(*world.allgather(trained.exchanges), strict=True)
-    peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - idle_bytes
     return Measurement(
         before=trained.boundaries[0] - began,
         rounds=[end - start for start, end in pairwise(trained.boundaries)],
         after=ended - trained.boundaries[-1],
-        peak_bytes=1024 * max(world.allgather(peak_kib)),
+        peak_bytes=max(world.allgather(peak_bytes)),
         folder_bytes=folder_bytes(folder),
         loss=trained.loss,
         parameters=parameters,

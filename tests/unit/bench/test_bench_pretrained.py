@@ -79,6 +79,7 @@ def test_costs_are_medians_and_the_loss_is_a_mean_over_the_seeds(fake_ranks):
         "shared, dense: peak memory": (5.0, 5.0, "MB"),
         "shared, dense: run folder": (3.0, 3.0, "MB"),
         "shared, dense: held-out loss": (3.0, 4.0, "nats"),
+        "shared, dense: run folder, for a parameter": (3000.0, 12.0, "B"),
         "shared, loop: an allreduce by gloo": (0.5, None, "s"),
     }
 
@@ -111,10 +112,14 @@ def test_the_trial_chooses_the_faster_allreduce_despite_a_slow_start_and_an_outl
     assert program.fastest_allreduce(world, allreduces, 5) == fast
 
 
-ROUND_TARGETS = {
-    "shared, dense: a round": 1.1,
-    "1gbit, fourbit: a round": 0.95,
-    "100mbit, fourbit: a round": 0.45,
+MEMORY_TARGETS = {"shared, dense: peak memory": 1.3, "shared, fourbit: peak memory": 1.6}
+SHARED_TARGETS = {"shared, dense: a round": 1.1, **MEMORY_TARGETS}
+SHORT_JOB_TARGETS = {"shared, dense: the whole job": 1.05, "shared, dense: run folder, for a parameter": 1.0}
+GIGABIT_TARGETS = {
+    "1000mbit, fourbit: a round": 0.95,
+    "1000mbit, fourbit: the whole job": 0.97,
+    "1000mbit, fourbit: the start and the end": 0.5,
+    "1000mbit, fourbit: peak memory": 1.6,
 }
 LOSS_TARGET = {"shared, fourbit: held-out loss": 1.005}
 
@@ -122,12 +127,17 @@ LOSS_TARGET = {"shared, fourbit: held-out loss": 1.005}
 @pytest.mark.parametrize(
     ("options", "targets"),
     [
-        ({}, ROUND_TARGETS),
-        ({"links": "1000mbit,10mbit,none"}, {"1000mbit, fourbit: a round": 0.95}),
-        ({"links": "shared", "rounds": "10"}, {"shared, dense: a round": 1.1, **LOSS_TARGET}),
+        ({"links": "shared"}, SHARED_TARGETS | SHORT_JOB_TARGETS),
+        ({"links": "1000mbit", "runs": "loop,fourbit"}, GIGABIT_TARGETS),
+        (
+            {"links": "100mbit", "runs": "loop,fourbit"},
+            {"100mbit, fourbit: a round": 0.45, "100mbit, fourbit: peak memory": 1.6},
+        ),
+        ({"links": "10mbit,none", "runs": "loop,no_feedback"}, {}),
+        ({"links": "shared", "rounds": "10"}, SHARED_TARGETS | LOSS_TARGET),
         ({"links": "shared", "rounds": "10", "runs": "dense,fourbit"}, LOSS_TARGET),
         ({"links": "shared", "rounds": "9", "runs": "dense,fourbit"}, {}),
-        ({"rounds": "6"}, {}),
+        ({"rounds": "4"}, {}),
         ({"rounds": "10", "steps": "4"}, {}),
         ({"rounds": "10", "model": "openai-community/gpt2"}, {}),
         ({"rounds": "10", "text": "mine.txt"}, {}),
@@ -150,7 +160,7 @@ def test_the_loss_with_four_bits_is_judged_against_the_dense_runs(fake_ranks, lo
 @pytest.mark.parametrize("run", ["loop", "dense"])
 def test_a_run_on_its_own_has_values_and_no_ratios(fake_ranks, run):
     fake_ranks(lambda *_: MEASURED)
-    records = records_of(links="shared", runs=run)
+    records = records_of(links="shared", runs=run, rounds="6")
     assert (records[0].case, records[0].seconds) == (f"shared, {run}: before round 1", 2.0)
     assert {(record.yardstick_seconds, record.ratio, record.holds) for record in records} == {(None,) * 3}
 
