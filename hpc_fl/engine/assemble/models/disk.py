@@ -52,11 +52,13 @@ def disk_space(buffers: RunBuffers) -> DiskSpace:
     checkpoint = sum(buffers.checkpoint_bytes(nodes=buffers.ranks)) - buffers.copy_bytes + model_file
     final_model = whole if config.checkpoint.frozen else model_file
     adapter = model_file if has_adapters(module) else 0
+    # A best round has a tied tensor once too. The last round's checkpoint stands for that round.
+    tied = sum(sizes[key] for key, name in first_names(module).items() if key != name and key not in frozen)
     return DiskSpace(
         checkpoint=checkpoint,
         checkpoints=config.checkpoint.model_copy(update={"best": False}).most_at_once(config.rounds),
-        best_round=model_file + buffers.party_model_bytes(),
-        best_rounds=min(2, config.rounds) if config.checkpoint.best else 0,
+        best_round=model_file - tied + buffers.party_model_bytes(),
+        best_rounds=min(2, config.rounds - 1) if config.checkpoint.best else 0,
         frozen=shared_file if frozen_bytes and config.checkpoint.frozen else 0,
         final_model=final_model + adapter,
     )

@@ -149,7 +149,11 @@ class RunBuffers:
         """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
         config = self.config
         rank_copies = self._stored_parties * sum(need.party for need in self.needs())
-        shared = 2.0  # The flat global model, and the module's file.
+        # The module's file, and the global model's values that it lacks: see checkpoint.model_ranges.
+        in_float32 = sum(param.numel() for param in self._trained.values() if param.dtype == torch.float32)
+        shared = 2 - self._shared * in_float32 / self._elements
+        if config.strategy.spec.family == "ensemble":  # Its file has the parties' models instead.
+            shared = 2
         if not self._gossip:
             # Streaming also stores the updates in flight.
             shared += self._shared * (self._server_state + config.streams)

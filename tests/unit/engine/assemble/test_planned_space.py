@@ -9,6 +9,7 @@ import torch
 from laws.training_laws import config, run
 from torch import nn
 
+import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.assemble.models.disk import disk_space
@@ -72,6 +73,11 @@ CASES = {
 }
 
 
+class Interrupt(hpc_fl.Callback):
+    def before_round(self, round_):
+        raise InterruptedError
+
+
 @pytest.mark.every_case
 @pytest.mark.parametrize("case", CASES)
 def test_each_part_of_the_planned_disk_space_is_that_of_the_run_folder(case, tmp_path):
@@ -79,10 +85,14 @@ def test_each_part_of_the_planned_disk_space_is_that_of_the_run_folder(case, tmp
         pytest.importorskip("peft")
     keys = {"rounds": 1, "parties": 3, "training": {"steps": 1, "executor": "loop"}} | CASES[case]
     run(solo(), tmp_path, **keys)
+    assert not stored(tmp_path, "checkpoints/best/*/*")
+    # A resume writes the best round before it trains.
+    with pytest.raises(InterruptedError):
+        hpc_fl.train(config(**keys | {"rounds": 2}), run_dir=tmp_path, resume=True, callbacks=[Interrupt()])
     space = disk_space(MemoryPlan(config(**keys)).buffers)
     planned = {
         "checkpoints/round-*/*": space.checkpoints * space.checkpoint,
-        "checkpoints/best/*/*": space.best_rounds * space.best_round,
+        "checkpoints/best/*/*": space.best_round,
         "checkpoints/frozen-*": space.frozen,
     }
     real = {pattern: stored(tmp_path, pattern) for pattern in planned}
