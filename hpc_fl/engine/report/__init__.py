@@ -1,12 +1,19 @@
 """HTML reports of finished or running runs, and comparisons between runs."""
 
-from contextlib import suppress
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from threading import Thread
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from hpc_fl.errors import HpcFlError
+
+if TYPE_CHECKING:
+    from hpc_fl.engine.report.html import Plots
 
 __all__ = ["write_report"]
 
@@ -48,3 +55,31 @@ def import_plots() -> None:
             import_module("hpc_fl.engine.report.html")
 
     Thread(target=load, name="matplotlib", daemon=True).start()
+
+
+class FinalReport:
+    """The report at a run's end, of which threads do as much as they can while the run does other work."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._run_dir = run_dir
+        self._plots: Future[Plots] | None = None
+        import_plots()
+
+    @contextmanager
+    def drawing(self) -> Iterator[None]:
+        """Draw the plots during the block, in which no record may be added."""
+        with ThreadPoolExecutor(1, "report") as thread:
+            self._plots = thread.submit(self._draw)
+            yield
+
+    def _draw(self) -> Plots:
+        from hpc_fl.engine.report.folder import read_run
+        from hpc_fl.engine.report.html import draw_plots
+
+        return draw_plots(read_run(self._run_dir))
+
+    def write(self) -> None:
+        """Write the files, with the errors of :func:`write_report`."""
+        from hpc_fl.engine.report.html import write
+
+        write(self._run_dir, None if self._plots is None else self._plots.result())

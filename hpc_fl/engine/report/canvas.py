@@ -184,11 +184,12 @@ def save_figure(figure: Figure, path: Path) -> None:
         raise ConfigError(f"{path} cannot be written: {error}") from error
 
 
-def write_png(figure: Figure, path: Path) -> None:
-    """Save the figure as PNG with light compression, which is faster than :func:`save_figure`."""
+def png(figure: Figure) -> bytes:
+    """Render the figure as PNG with light compression, which is faster than :func:`save_figure`."""
     figure.dpi = _DPI
+    buffer = io.BytesIO()
     # The usual level takes three times as long, for a fifth of the bytes.
-    with replacing(path, concurrent=True) as draft:
-        FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]
-            draft, pil_kwargs={"compress_level": 1}, metadata={"Software": GENERATOR}
-        )
+    FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]
+        buffer, pil_kwargs={"compress_level": 1}, metadata={"Software": GENERATOR}
+    )
+    return buffer.getvalue()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import Final, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from jinja2 import Environment, PackageLoader
 
@@ -16,7 +16,7 @@ from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.core.versions import public_command
 from hpc_fl.engine.addons.loader import load_sites
 from hpc_fl.engine.report import SITE_FILE, drawing, figures, membership, roofline, staleness
-from hpc_fl.engine.report.canvas import GENERATOR, Figure, plotting, svg, write_png
+from hpc_fl.engine.report.canvas import GENERATOR, Figure, plotting, png, svg
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.rundir import DATA, RunDir
 from hpc_fl.errors import HpcFlError, listed
@@ -76,8 +76,28 @@ def _site_page() -> _SitePage:
     return page
 
 
-def write(run_dir: Path) -> Path:
-    """Write the report's files and return the page's path. See :func:`hpc_fl.engine.report.write_report`."""
+class Plots(NamedTuple):
+    """The title, caption and SVG of each section of a run's page, and the content of curves.png, if any."""
+
+    sections: list[tuple[str, str, str]]
+    curves: bytes | None
+
+
+def draw_plots(run: RunRecords) -> Plots:
+    """Draw a run's plots. They do not depend on the events that end the run."""
+    sections = []
+    with _DRAWING, plotting():
+        for place, (title, (draw, note)) in enumerate(_PLOTS.items()):
+            figure = draw(run)
+            if figure is not None:
+                caption = note if isinstance(note, str) else note(run)
+                sections.append((title, caption, svg(figure, f"plot{place}")))
+        curves = figures.curves(run)
+        return Plots(sections, None if curves is None else png(curves))
+
+
+def write(run_dir: Path, plots: Plots | None = None) -> Path:
+    """Do the work of :func:`hpc_fl.engine.report.write_report`, with the ``plots`` if they are drawn."""
     folder = RunDir(run_dir)
     of_site = (run_dir / SITE_FILE).is_file() and not folder.metrics.exists()
     run = _site_page().read_site(run_dir) if of_site else read_run(run_dir)
@@ -85,15 +105,17 @@ def write(run_dir: Path) -> Path:
     curves = folder.output(CURVES_FILE)
     for file in (target,) if of_site else (target, curves):
         require_own(file, partial(_is_of_a_report, run), "and run hpc-fl report")
-    with _DRAWING, plotting():
-        page = _render_site(run) if of_site else render(run)
-        figure = None if of_site else figures.curves(run)
-        try:
-            if figure is not None:
-                write_png(figure, curves)
-            replace_durably(target, page.encode(), concurrent=True)
-        except OSError as error:
-            raise HpcFlError(f"{target}: {error.strerror or error}; the report is written there") from error
+    if of_site:
+        page = _render_site(run)
+    else:
+        plots = plots or draw_plots(run)
+        page = render(run, plots)
+    try:
+        if plots is not None and plots.curves is not None:
+            replace_durably(curves, plots.curves, concurrent=True)
+        replace_durably(target, page.encode(), concurrent=True)
+    except OSError as error:
+        raise HpcFlError(f"{target}: {error.strerror or error}; the report is written there") from error
     return target
 
 
@@ -102,25 +124,22 @@ def _is_of_a_report(run: RunRecords, content: bytes) -> bool:
     return GENERATOR.encode() in content or not content or run.facts.get("format", 0) < 15
 
 
-def render(run: RunRecords) -> str:
-    """Render the run as HTML from the template page.html. Call this inside :func:`plotting`."""
-    plots = []
-    for place, (title, (draw, note)) in enumerate(_PLOTS.items()):
-        figure = draw(run)
-        if figure is not None:
-            plots.append((title, note if isinstance(note, str) else note(run), svg(figure, f"plot{place}")))
+def render(run: RunRecords, plots: Plots | None = None) -> str:
+    """Render the run as HTML from the template page.html, with the ``plots`` if they are drawn."""
     return _fill(
         "page.html",
         run=run,
-        plots=plots,
+        plots=(plots or draw_plots(run)).sections,
         versions=_version_rows(run.versions),
         changes=membership.changes(run),
     )
 
 
 def _render_site(site: RunRecords) -> str:
-    figure = _site_page().own_scores(site)
-    return _fill("site.html", run=site, drawing=None if figure is None else svg(figure, "scores"))
+    with _DRAWING, plotting():
+        figure = _site_page().own_scores(site)
+        drawing = None if figure is None else svg(figure, "scores")
+    return _fill("site.html", run=site, drawing=drawing)
 
 
 def _fill(template: str, **values: object) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -224,11 +224,11 @@ class Session:
     def _run(self, signals: StopSignals) -> Result:
         transport = self.context.world
         config = self.context.config
-        with_report = transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib")
-        if with_report:
-            from hpc_fl.engine.report import import_plots, write_report
+        report = None
+        if transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib"):
+            from hpc_fl.engine.report import FinalReport
 
-            import_plots()
+            report = FinalReport(self._folder.path)
 
         cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
         with self._recorder, closing(self.parties), cudnn:
@@ -249,12 +249,12 @@ class Session:
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
-            self._write_ending(outcome)
+            self._write_ending(outcome, nullcontext() if report is None else report.drawing())
 
         own_report = None
         try:
-            if with_report:
-                write_report(self._folder.path)
+            if report is not None:
+                report.write()
             if self._own_report is not None:
                 own_report = self._own_report.write()
         except ForeignFileError as error:  # The run has ended, and its model must reach the caller.
@@ -285,23 +285,24 @@ class Session:
             if name in frozen:
                 parameter.requires_grad_(False)
 
-    def _write_ending(self, outcome: Outcome) -> None:
-        """Write the model and the trace, and emit the run's last events."""
+    def _write_ending(self, outcome: Outcome, drawing: AbstractContextManager[None]) -> None:
+        """Write the model during ``drawing``, write the trace, and emit the run's last events."""
         transport = self.context.world
         config = self.context.config
         if self.keeps_files:
             remove_rescues(self._folder.path)
+        step = None if self.context.stages is None else self.context.stages.last_step()
+        if step is not None:
+            self._recorder.emit(StagesRan(*step))
         # The first site of an elastic run may have lost rank 0, and still expects the model.
         is_site = self.keeps_files and config.data.local and config.elastic.enabled
         if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
-            notice = self.federation.checkpointer.write_model(self._folder.path)
+            with drawing:
+                notice = self.federation.checkpointer.write_model(self._folder.path)
             if notice:
                 self._recorder.emit(Notice(notice))
         if self._trace is not None:
             write_trace(self._trace, self._folder, transport)
-        step = None if self.context.stages is None else self.context.stages.last_step()
-        if step is not None:
-            self._recorder.emit(StagesRan(*step))
         summary = self._summary(outcome)
         self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
 
