@@ -94,7 +94,7 @@ class RoundEvaluations:
         in_full = None
         if scores.sampled:
             with self._evaluating():
-                in_full = self.rounds.evaluate_in_full(rounds_done)
+                in_full = self.rounds.evaluate_in_full(rounds_done, self.clock.has_time_for)
         if in_full is None:
             return self.callbacks.final_scores(scores)
         self._in_full = self.callbacks.final_scores(in_full)

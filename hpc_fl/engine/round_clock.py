@@ -112,6 +112,15 @@ class RoundClock:
             return Due.OUT_OF_TIME
         return Due.CHECKPOINT if self._now() - self._saved_at >= self._seconds_apart() else Due.NOTHING
 
+    def has_time_for(self, rounds: float) -> bool:
+        """Return whether the job lasts for so many more rounds and a checkpoint (collective)."""
+        a_round = max(self._seconds["train"]) + max(self._seconds["evaluate"])
+        seconds = rounds * a_round + 2 * max(self._seconds["checkpoint"])
+        is_late = np.array([not self._limit.allows(_HEADROOM * seconds + _CLOSING_SECONDS)], np.int64)
+        if self._transport.size > 1:
+            self._transport.allreduce(is_late, "max")
+        return not is_late[0]
+
     @property
     def lead_seconds(self) -> float:
         """The time that a gossip rank may need to catch up with the furthest one."""

@@ -505,8 +505,8 @@ class GlobalModelRounds(Rounds):
                 return scores
         return self.evaluator()
 
-    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
-        return self.evaluator.in_full(rounds_done, self.evaluate)
+    def evaluate_in_full(self, rounds_done: int, has_time: Callable[[float], bool]) -> Scores | None:
+        return self.evaluator.in_full(rounds_done, has_time, self.evaluate)
 
     def state(self) -> RoundState:
         """Return the registered state, listing every party that has trained even if it is stateless."""

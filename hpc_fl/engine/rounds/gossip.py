@@ -6,7 +6,7 @@ strategy fills and reads the buffers, the topology defines the neighbours, and t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
@@ -357,9 +357,11 @@ class GossipRounds(Rounds):
     def evaluate(self) -> Scores:
         return self._score(self._mean())
 
-    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+    def evaluate_in_full(self, rounds_done: int, has_time: Callable[[float], bool]) -> Scores | None:
         # The last evaluation has left the mean in ``params``, which saves a dense allreduce.
-        return self.evaluator.in_full(rounds_done, lambda: self.evaluator(self._models(), self.params))
+        return self.evaluator.in_full(
+            rounds_done, has_time, lambda: self.evaluator(self._models(), self.params)
+        )
 
     def estimate(self) -> Scores:
         if self.mean_model is None or (mean := self.mean_model.estimate(self._models())) is None:

@@ -1,7 +1,7 @@
 """The interface between the round loop and the training modes, and the state that all modes share."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -169,7 +169,7 @@ class Rounds(ABC):
     def evaluate(self) -> Scores:
         """Evaluate the current model. Every rank must call it."""
 
-    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
+    def evaluate_in_full(self, rounds_done: int, has_time: Callable[[float], bool]) -> Scores | None:
         """Repeat the last exact evaluation as :meth:`Evaluator.in_full` does. Every rank must call it."""
         return None
 

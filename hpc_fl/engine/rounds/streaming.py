@@ -6,6 +6,7 @@ fragment. Each party continues from its own model, or from the global model if i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -170,8 +171,8 @@ class StreamingRounds(Rounds):
             self.model.load(self.params)
         return self.evaluator()
 
-    def evaluate_in_full(self, rounds_done: int) -> Scores | None:
-        return self.evaluator.in_full(rounds_done, self.evaluate)
+    def evaluate_in_full(self, rounds_done: int, has_time: Callable[[float], bool]) -> Scores | None:
+        return self.evaluator.in_full(rounds_done, has_time, self.evaluate)
 
     def is_residual(self, name: str) -> bool:
         return name.startswith("exchange.")

@@ -167,15 +167,18 @@ class Evaluator:
                 names += _OF_OWN_MODELS
         return scores.as_sampled(names) if names else scores
 
-    def in_full(self, rounds_done: int, evaluate: Callable[[], Scores]) -> Scores | None:
+    def in_full(
+        self, rounds_done: int, has_time: Callable[[float], bool], evaluate: Callable[[], Scores]
+    ) -> Scores | None:
         """Call ``evaluate`` without the limits on the samples that a run of this length can afford to lift.
 
-        Returns None if it can lift none. Every rank must call this.
+        ``has_time`` says whether the job lasts for so many more rounds. Returns None if it does not, or if no
+        limit can be lifted. Every rank must call this.
         """
         if self.full_cost is None:
             return None
         lifted = self.full_cost.affordable(rounds_done)
-        if not any(lifted):
+        if not any(lifted) or not has_time(self.full_cost.in_rounds(lifted)):
             return None
 
         limits = self.sample, self.test_sample, self.own_test

@@ -77,6 +77,15 @@ class FullScoreCost:
             budget -= self.test_set
         return InFull(takes_test_set, self.own_samples is not None and self.own_samples <= budget)
 
+    def in_rounds(self, lifted: InFull) -> float:
+        """Return the work of such an evaluation, as a number of the run's rounds."""
+        passes = self.repeated
+        if lifted.test_set:
+            passes += self.test_set or 0
+        if lifted.own_samples:
+            passes += self.own_samples or 0
+        return passes / self.per_round
+
 
 def part_of_test_set(test: PartyStore, part: int, parts: int) -> PartyStore:
     """Return one of ``parts`` disjoint parts. They are random, since a test set may cycle through classes."""

@@ -14,6 +14,7 @@ from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.notices import EvaluationWatch
+from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.session import Session
 
 GOSSIP = {"exchange": {"topology": "ring"}}
@@ -199,6 +200,20 @@ def test_an_extended_run_judges_its_former_last_round_by_the_sample(tmp_path):
     assert again.outcome.scores == first.outcome.scores
     train_mlp(solo(), tmp_path / "extended", resume=True, rounds=13, **settings)
     assert judgement(tmp_path / "extended") == judgement(tmp_path / "straight")
+
+
+@pytest.mark.usefixtures("costly")
+def test_the_last_round_keeps_its_sample_if_any_rank_is_short_of_time(tmp_path, monkeypatch):
+    has_time_for = RoundClock.has_time_for
+
+    def at_the_limit(clock, rounds):
+        if clock._transport.rank == 1:
+            clock._limit._own_end = 0
+        return has_time_for(clock, rounds)
+
+    monkeypatch.setattr(RoundClock, "has_time_for", at_the_limit)
+    _, records = run_ranks(2, partial(train_mlp, folder=tmp_path, **GOSSIP))[0]
+    assert (records[-1]["round"], "model_loss" in records[-1]["sampled"]) == (12, True)
 
 
 def test_a_given_number_of_samples_holds_for_every_party(tmp_path):
