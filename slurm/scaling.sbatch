@@ -17,7 +17,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-scaling=yes
+hpc_fl_scaling=yes
 package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
     { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
 source "$package/cluster/slurm/job.sh" "$@"

@@ -8,9 +8,9 @@
 #   python     array: the command of a Python that has hpc_fl            the active environment's, or ./.venv's
 #   launcher   array: the command that starts a process for each task    mpirun, or srun if there is none
 #   doctor     if set, the job runs `hpc-fl doctor --cluster` instead of training
-#   scaling    if set, the job runs `hpc-fl bench scaling case=sweep` with the arguments
 #   own_ranks  if set, the arguments are another hpc-fl command, which starts its ranks itself and is not resumed
-#   passes     which of its own options the job adds to the arguments    "--run-dir --resume"
+#   hpc_fl_scaling  if set, the job runs `hpc-fl bench scaling case=sweep` with the arguments
+#   hpc_fl_passes   which of its own options the job adds to the arguments    "--run-dir --resume"
 # If the first argument is a .py file, the job runs that script in place of `hpc-fl train`. The script gets
 # --run-dir DIR, and --resume from its second start on. Without them, hpc_fl.train finds both in the job's notes.
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
@@ -35,7 +35,7 @@ hpc_fl=("${python[@]}" -P -m hpc_fl)
 train=("${hpc_fl[@]}" train)
 is_script=''
 [[ "${1:-}" != *.py ]] || is_script=yes
-[[ ! -v own_ranks && ! -v scaling ]] || launcher=(env)
+[[ ! -v own_ranks && ! -v hpc_fl_scaling ]] || launcher=(env)
 for argument in "$@"; do
     if [[ "$argument" == --elastic && ! -v launcher && -z "$is_script" ]]; then
         launcher=(env)
@@ -149,16 +149,16 @@ launch() {
     wait_for "$relay"
 }
 
-: "${passes=--run-dir --resume}"
+: "${hpc_fl_passes=--run-dir --resume}"
 previous=''
-if [[ "$passes" == *--run-dir* ]]; then
+if [[ "$hpc_fl_passes" == *--run-dir* ]]; then
     for argument in "$@"; do
         [[ "$argument" != --run-dir=* ]] || run_dir="${argument#*=}"
         [[ "$previous" != --run-dir ]] || run_dir="$argument"
         previous="$argument"
     done
 fi
-if [[ -v scaling ]]; then
+if [[ -v hpc_fl_scaling ]]; then
     : "${run_dir:=runs/scaling-$SLURM_JOB_ID}"
     machine="$run_dir/machine.yaml"
     mkdir -p -- "$run_dir"
@@ -168,7 +168,7 @@ if [[ -v scaling ]]; then
     set -- bench scaling case=sweep "machine=$machine" "csv=$run_dir/scaling.csv" "$@"
 fi
 : "${run_dir:=runs/job-$SLURM_JOB_ID}"
-if [[ -v doctor || -v own_ranks || -v scaling ]]; then
+if [[ -v doctor || -v own_ranks || -v hpc_fl_scaling ]]; then
     [[ ! -v doctor ]] || set -- doctor --cluster --json "$run_dir/doctor.json"
     trap 'note_term; signal_ranks TERM' TERM
     trap requeue_script USR1
@@ -282,8 +282,8 @@ trap rank_crashed URG
 run() {
     code=$EXIT_RESUME
     [[ -z "$early" ]] || return 0
-    [[ -z "$resumes" || "$passes" != *--resume* ]] || set -- "$@" --resume
-    [[ "$passes" != *--run-dir* ]] || set -- "$@" --run-dir "$run_dir"
+    [[ -z "$resumes" || "$hpc_fl_passes" != *--resume* ]] || set -- "$@" --resume
+    [[ "$hpc_fl_passes" != *--run-dir* ]] || set -- "$@" --run-dir "$run_dir"
     # All ranks must agree on the runs that earlier starts have begun, while they add notes of their own.
     [[ ! -d "$notes" ]] || cat -- "$notes"/begun-* >"$notes/resumable" 2>/dev/null || true
     # The ranks start no round that would outlast the job. Slurm sets this variable only since 23.02.

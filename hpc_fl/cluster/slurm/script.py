@@ -109,10 +109,12 @@ def render(
     lines.append(f"python=({site.python or shlex.quote(sys.executable)})")
     if site.launcher and not work.elastic:
         lines.append(f"launcher=({site.launcher})")
-    if work.kind in ("doctor", "scaling"):
-        lines.append(f"{work.kind}=yes")
+    if work.kind == "doctor":
+        lines.append("doctor=yes")
+    elif work.kind == "scaling":
+        lines.append("hpc_fl_scaling=yes")
     if work.kind == "script":
-        lines.append(f"passes={shlex.quote(' '.join(job_options_of(*work.arguments)))}")
+        lines.append(f"hpc_fl_passes={shlex.quote(' '.join(job_options_of(*work.arguments)))}")
 
     arguments = f'"$run_dir/{SETTINGS}"' if work.kind == "train" else shlex.join(work.arguments)
     if work.elastic:
@@ -177,9 +179,9 @@ def read_job(folder: Path) -> StoredJob | None:
     at_once = str(options.pop("array", "")).partition("%")[2]
     if "\ndoctor=yes" in variables:
         work = Work("doctor")
-    elif "\nscaling=yes" in variables:
+    elif "\nhpc_fl_scaling=yes" in variables:
         work = Work("scaling", arguments)
-    elif "\npasses=" in variables:
+    elif "\nhpc_fl_passes=" in variables:
         work = Work("script", arguments)
     else:
         spares = re.search(r" --spares (\d+)", command)

@@ -6,6 +6,7 @@ instead would call the script's own handler again and again. Outside of such a j
 
 import os
 import sys
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Literal
@@ -19,6 +20,25 @@ def job_folder() -> Path | None:
     if _FOLDER not in os.environ or sys.argv[:1] != [os.environ.get(_SCRIPT)]:
         return None
     return Path(os.environ[_FOLDER]).parent
+
+
+def is_started_by_script() -> bool:
+    """Return whether the job's script has started this process, perhaps as another copy of itself."""
+    import psutil
+
+    process = psutil.Process()
+    for ancestor in process.parents():
+        with suppress(psutil.Error):  # Slurm's daemons belong to root.
+            if ancestor.exe() == process.exe() and _FOLDER in ancestor.environ():
+                return True
+    return False
+
+
+def claim_job_folder(settings: str) -> bool:
+    """Return whether the job's folder belongs to the run with these ``settings``. The first to ask has it."""
+    if not any(Path(os.environ[_FOLDER]).glob("settings-*")):
+        _write(f"settings-{settings}", "")
+    return Path(os.environ[_FOLDER], f"settings-{settings}").exists()
 
 
 def job_asks_to_stop() -> bool:

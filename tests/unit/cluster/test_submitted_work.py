@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -285,7 +286,7 @@ def test_a_script_gets_the_options_that_it_defines():
 def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
     def script(rounds):
         start("study/job.sbatch")  # It prepares the notes.
-        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", iter(range(1, 9)))
+        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", Counter())
         results = []
         for seed, folder in enumerate((None, None, "own")):
             config = hpc_fl.load_config("mine.yaml", [f"rounds={rounds}", f"seed={seed}"])
@@ -298,11 +299,11 @@ def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
     submit("mine.py")
     monkeypatch.setenv("HPC_FL_JOB_NOTES", str(Path("study/.job").absolute()))
     monkeypatch.setenv("HPC_FL_JOB_SCRIPT", "mine.py")
-    assert batch_job.run_in_job(None, resume=False, all_ranks=True) == (None, False), "another program"
+    assert batch_job.run_in_job(hpc_fl.load_config(), None, resume=False, all_ranks=True) == (None, False)
     monkeypatch.setattr(sys, "argv", ["mine.py"])
     script(1)
     results = script(2)
-    assert [result.run_dir.name for result in results] == ["study", "run-2", "own"]
+    assert [result.run_dir.name[:4] for result in results] == ["stud", "run-", "own"]
     assert all(
         len(json.loads((one.run_dir / "versions.json").read_text())["resumed"]) == 1 for one in results
     )
@@ -313,6 +314,34 @@ def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
         with pytest.raises(hpc_fl.errors.ConfigError, match="holds a run"):
             hpc_fl.train(hpc_fl.load_config("mine.yaml"), run_dir="foreign")
         start("study/job.sbatch")
+
+
+def test_a_requeued_search_never_gets_the_run_of_another_trial(monkeypatch):
+    def script(*seeds):
+        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", Counter())
+        configs = (hpc_fl.load_config("mine.yaml", [f"seed={seed}"]) for seed in seeds)
+        return [batch_job.run_in_job(config, None, resume=False, all_ranks=True)[0] for config in configs]
+
+    monkeypatch.setenv("HPC_FL_JOB_NOTES", str(Path("study/.job").absolute()))
+    monkeypatch.setenv("HPC_FL_JOB_SCRIPT", "mine.py")
+    monkeypatch.setattr(sys, "argv", ["mine.py"])
+    folders = script(0, 1, 2, 2)
+    assert len(set(folders)) == 4
+    assert script(1, 0) == [folders[1], folders[0]]
+    with pytest.raises(hpc_fl.errors.ConfigError, match="Give each call its own run_dir"):
+        script(2)
+
+
+def test_a_script_that_starts_a_copy_of_itself_keeps_the_jobs_folder():
+    Path("mine.py").write_text(
+        "import subprocess, sys\n"
+        "from hpc_fl.comm.launch.job_notes import is_started_by_script\n"
+        "print(is_started_by_script(), flush=True)\n"
+        "sys.argv[1:] or subprocess.run([sys.executable, 'mine.py', 'trial'])\n"
+    )
+    variables = os.environ | {"HPC_FL_JOB_NOTES": "study/.job", "HPC_FL_FORK_SERVER": ""}
+    printed = subprocess.check_output([sys.executable, "mine.py"], env=variables, text=True, timeout=120)
+    assert printed.split() == ["False", "True"]
 
 
 def test_the_scaling_sweep_is_checked_submitted_and_resumed():
