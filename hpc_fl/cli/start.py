@@ -88,7 +88,7 @@ def train(
     if join is not None:
         others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm, "--array": array}
         reject(others, "--join adds one worker to a running job; remove this option")
-        config = _joiner_config(words, join)
+        config = _joiner_config(words, join, has_policy=policy is not None)
         request = _Request(
             config, words, run_dir, resume=False, policy=policy, dry_run=dry_run, join=join, spare=spare
         )
@@ -187,19 +187,19 @@ def _sweep(
     return run_sweep(runs, folder, layout.words(), at_once or 1, layout.ranks or 1)
 
 
-def _joiner_config(settings: list[str], run: Path) -> Config:
+def _joiner_config(settings: list[str], run: Path, *, has_policy: bool) -> Config:
     """Load the given configuration file, or else the run's configuration from its ticket, with overrides."""
     from hpc_fl.config.load import apply_overrides
 
-    tree = Ticket.read(run).config
+    ticket = Ticket.read(run)
     path, overrides = split_settings(with_elastic(settings))
     if path is not None:
         return load(with_elastic(settings))
-    if tree is None:
+    if ticket.config is None:
         raise ConfigError(
             f"--join: {run} holds no configuration; give one, or use hpc-fl run --join for a script"
         )
-    return apply_overrides(dict(tree), overrides)
+    return apply_overrides(ticket.settings(has_policy=has_policy), overrides)
 
 
 def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:

@@ -77,6 +77,13 @@ class Ticket:
     spare: bool = False
     config: Mapping[str, Any] | None = field(default=None, repr=False)
 
+    def settings(self, *, has_policy: bool) -> dict[str, Any]:
+        """Return ``config``. A site with a policy does not let the ticket choose where its modules are."""
+        settings = dict(self.config or {})
+        if has_policy:
+            settings.pop("pythonpath", None)
+        return settings
+
     def prove(self, challenge: str) -> str:
         """Return the answer to a challenge, which shows the secret without revealing it."""
         return hmac.new(self.secret.encode(), challenge.encode(), "sha256").hexdigest()

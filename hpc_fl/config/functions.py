@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
+from importlib.machinery import PathFinder
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, Final
@@ -12,6 +13,8 @@ from typing import Any, Final
 from hpc_fl.errors import ConfigError
 
 FUNCTION_NAME: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
+_PYTHONPATH: Final[list[str]] = []
+"""The folder of the last call of :func:`search_first`, if it had one."""
 
 
 def search_working_directory() -> None:
@@ -22,12 +25,25 @@ def search_working_directory() -> None:
 
 def search_first(folder: Path | None) -> None:
     """Put the folder ``pythonpath``, if there is one, before all others on Python's search path."""
+    _PYTHONPATH[:] = [] if folder is None else [str(folder)]
     if folder is None:
         return
     search_working_directory()  # Otherwise the first import would put that directory in front.
     if str(folder) in sys.path:
         sys.path.remove(str(folder))
     sys.path.insert(0, str(folder))
+
+
+def _require_no_other_module(name: str, key_path: str) -> None:
+    """Raise ConfigError if a namesake of a module in the folder ``pythonpath`` is already imported."""
+    module = name.partition(":")[0].partition(".")[0]
+    imported = getattr(sys.modules.get(module), "__file__", None)
+    wanted = PathFinder.find_spec(module, _PYTHONPATH)
+    if imported and wanted and wanted.origin and Path(imported).resolve() != Path(wanted.origin).resolve():
+        raise ConfigError(
+            f"{key_path}: pythonpath has {wanted.origin}, but this process has already imported {imported} "
+            f"as {module}. Rename one of them, or start each run in a process of its own."
+        )
 
 
 def import_function(name: str, key_path: str) -> Callable[..., Any]:
@@ -41,6 +57,7 @@ def import_function(name: str, key_path: str) -> Callable[..., Any]:
         ConfigError: If the name cannot be imported or is not callable.
     """
     search_working_directory()
+    _require_no_other_module(name, key_path)
     try:
         function = resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:

@@ -112,14 +112,14 @@ def train(
     """
     ticket = _ticket(join, spare=spare)
     if config is None and ticket and ticket.config:
-        config = make_config(ticket.config)
+        config = make_config(ticket.settings(has_policy=policy is not None))
     config = with_arguments(config or load_config(), local, evaluate, elastic=elastic or join is not None)
     search_first(config.pythonpath)
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)
     all_ranks = comm is None and transport is None and ticket is None
-    run_dir, resume = run_in_job(run_dir, resume=resume, all_ranks=all_ranks)
+    run_dir, resume = run_in_job(config, run_dir, resume=resume, all_ranks=all_ranks)
     request = Request(
         config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate
     )

@@ -16,6 +16,7 @@ from hpc_fl import data
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
+from hpc_fl.config.functions import search_first
 from hpc_fl.core.spreadsheets import escape_formula, write_csv
 from hpc_fl.data.source import Array, ArraySource
 from hpc_fl.engine.assemble.models.model import make_model
@@ -165,6 +166,7 @@ def _load_model(run: RunDir, config: Config, recipe: Preprocessor, round_: str |
     y = np.zeros((2, len(recipe.targets)), np.int64 if recipe.task == "classification" else np.float32)
     sample = ArraySource(np.zeros((2, len(recipe.columns)), np.float32), y if recipe.more else y[:, 0])
     dataset = data.Dataset("table", sample, sample, recipe.classes)
+    search_first(config.pythonpath)
     model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
     state = read_model(find_checkpoint(run.path, round_))
     assert state is not None

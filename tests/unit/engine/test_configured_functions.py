@@ -124,3 +124,20 @@ def test_a_function_that_an_object_from_python_has_replaced_does_not_take_its_pl
     begin_from_python("model=my_job:model")
     with pytest.raises(ConfigError, match="from Python"):
         resume("rounds=2")
+
+
+def test_a_second_module_of_the_same_name_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setitem(sys.modules, "namesake", None)
+    del sys.modules["namesake"]
+    configs = []
+    for folder in (tmp_path / "first", tmp_path / "second"):
+        folder.mkdir()
+        (folder / "namesake.py").write_text(MODULE)
+        (folder / "run.yaml").write_text(
+            "{rounds: 1, pythonpath: ., data: 'namesake:data', model: 'namesake:model'}"
+        )
+        configs.append(hpc_fl.load_config(folder / "run.yaml", ["telemetry.report=false"]))
+    hpc_fl.train(configs[0], run_dir=tmp_path / "a")
+    with pytest.raises(ConfigError, match=r"already imported .*first/namesake\.py"):
+        hpc_fl.train(configs[1], run_dir=tmp_path / "b")
