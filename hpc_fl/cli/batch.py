@@ -163,7 +163,14 @@ def submit(
             job = submitted.scaling_job(words, run_dir, earlier.work, resume=resume)
         else:
             job = submitted.training_job(
-                words, array, run_dir, earlier.work, resume=resume, elastic=elastic, spares=spares
+                words,
+                array,
+                run_dir,
+                earlier.work,
+                resume=resume,
+                elastic=elastic,
+                spares=spares,
+                ranks=request.ranks,
             )
 
         if job is None:

@@ -164,7 +164,7 @@ def _sweep(
     dry_run: bool,
 ) -> int:
     """Train the missing runs of ``array``, or else all runs in ``folder``, and return the exit code."""
-    from hpc_fl.cli.sweep import load_runs, run_sweep, stored_ranks, warn_of_idle_codecs
+    from hpc_fl.cli.sweep import load_runs, require_used_codecs, run_sweep, stored_ranks, warn_of_idle_codecs
     from hpc_fl.cluster.slurm.sweep import read_sweep
     from hpc_fl.comm.launchers import started_by
 
@@ -175,9 +175,10 @@ def _sweep(
         )
     sweep = None if array is None else read_sweep(array)
     runs = load_runs(sweep, settings, folder, resume=resume)
-    # What a codec compresses depends on the ranks, so a sweep that is only resumed keeps their number.
-    if sweep is None and folder and not layout.words() and (ranks := stored_ranks(runs, folder)) > 1:
+    # What a codec compresses depends on the ranks, so a sweep keeps their number.
+    if folder and not layout.words() and (ranks := stored_ranks(runs, folder)) > 1:
         layout = replace(layout, ranks=ranks)
+    require_used_codecs(runs, folder, layout.ranks or 1)
     if layout.ranks == 1 or not layout.words():
         warn_of_idle_codecs([run.config for run in runs if run.is_missing], "-n 2")
     if dry_run:

@@ -11,7 +11,7 @@ import typer
 
 from hpc_fl.bench.catalog import BENCHMARKS
 from hpc_fl.cli.app import is_script, load, split_settings, warn_of_settings, with_elastic
-from hpc_fl.cli.sweep import load_runs
+from hpc_fl.cli.sweep import load_runs, require_used_codecs
 from hpc_fl.cluster.slurm.script import SETTINGS, StoredJob, Work, read_job
 from hpc_fl.cluster.slurm.submit import check_run, require_no_job
 from hpc_fl.cluster.slurm.sweep import read_sweep
@@ -123,6 +123,7 @@ def training_job(
     resume: bool,
     elastic: bool,
     spares: int | None,
+    ranks: int,
 ) -> Submitted | None:
     """Return the job of a run, or of a sweep's missing runs, or None if a sweep lacks none."""
     if elastic or (earlier.elastic and "elastic.enabled=false" not in words):
@@ -138,6 +139,7 @@ def training_job(
 
     sweep = None if array is None else read_sweep(array)
     runs = load_runs(sweep, words, folder, resume=resume)
+    require_used_codecs(runs, folder, ranks)
     missing = [run for run in runs if run.is_missing]
     if len(missing) < len(runs):
         typer.echo(f"{len(runs)} runs in {folder}, of which {describe_skipped(runs)}", err=bool(missing))

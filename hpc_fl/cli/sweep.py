@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -45,24 +45,42 @@ def load_runs(
 
 
 def stored_ranks(runs: Sequence[SweepRun], folder: Path) -> int:
-    """Return the number of ranks on which the runs have last trained. Raises ConfigError if they differ."""
-    counts = set()
-    for run in runs:
-        if run.is_missing and (stored := RunDir(folder / run.name)).versions.exists():
-            facts = stored.facts()
-            counts.add([facts, *facts.get("resumed", [])][-1].get("ranks", 1))
-    if len(counts) > 1:
+    """Return the ranks of the runs that continue, or else of all runs. Raises ConfigError if they differ."""
+    continued = [folder / run.name for run in runs if run.is_missing]
+    counts = _last_ranks(continued) or _last_ranks(folder.glob("*"))
+    if len(counts) > 1 and continued:
         raise ConfigError(f"-n: the runs in {folder} have trained on {sorted(counts)} ranks; give the number")
-    return int(counts.pop()) if counts else 1
+    return max(counts, default=1)
+
+
+def _last_ranks(paths: Iterable[Path]) -> set[int]:
+    """Return the numbers of ranks on which those of the runs that have begun have last trained."""
+    all_facts = (RunDir(path).facts() for path in paths if RunDir(path).versions.exists())
+    return {[facts, *facts.get("resumed", [])][-1].get("ranks", 1) for facts in all_facts}
+
+
+def require_used_codecs(runs: Sequence[SweepRun], folder: Path | None, ranks: int) -> None:
+    """Raise ConfigError if several ranks are asked for, but a finished run's codec was idle on one."""
+    for run in runs:
+        if folder is None or ranks == 1 or not (run.finished and run.config.exchange.compresses):
+            continue
+        if _last_ranks([folder / run.name]) == {1} and _is_idle_on_one_rank(run.config):
+            raise ConfigError(
+                f"--run-dir: {folder / run.name} has finished on one rank, where its codec encoded nothing. "
+                f"To train it on {ranks} ranks, remove that run or choose another --run-dir."
+            )
+
+
+def _is_idle_on_one_rank(config: Config) -> bool:
+    from hpc_fl.engine.plan.collective import codec_is_idle  # This loads torch.
+
+    return codec_is_idle(config, 1)
 
 
 def warn_of_idle_codecs(configs: Sequence[Config], more_ranks: str) -> None:
     """Warn of the runs that are dense on one rank. ``more_ranks`` is the option that starts two."""
-    if not any(config.exchange.compresses for config in configs):
-        return
-    from hpc_fl.engine.plan.collective import codec_is_idle  # This loads torch.
-
-    idle_codecs = (config.exchange.codec for config in configs if codec_is_idle(config, 1))
+    compressed = (config for config in configs if config.exchange.compresses)
+    idle_codecs = (config.exchange.codec for config in compressed if _is_idle_on_one_rank(config))
     if idle := dict.fromkeys(map(short_name, idle_codecs)):
         typer.echo(
             f"warning: one rank sends nothing, so an allreduce with {' or '.join(idle)} repeats the dense "

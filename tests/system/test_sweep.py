@@ -47,6 +47,15 @@ def test_a_resumed_sweep_trains_further_on_as_many_ranks(tmp_path):
     code, output = jobs.run([*TRAIN[:4], "--run-dir", "sweep", "--resume", "rounds=2"], tmp_path)
     assert (code, "2 of 2" in output) == (0, True), output
     assert (tmp_path / "sweep/0-seed-1/train.log").read_text().count("5 parties on 2 ranks") == 2
+    assert jobs.run([*TRAIN, "rounds=2", "--array", "seed=2"], tmp_path)[0] == 0
+    assert "5 parties on 2 ranks" in (tmp_path / "sweep/1-seed-2/train.log").read_text()
+
+
+def test_a_run_whose_codec_was_idle_does_not_count_as_done_on_more_ranks(tmp_path):
+    sweep = [*TRAIN, "rounds=1", "--array", "exchange.codec=onebit"]
+    assert jobs.run(sweep, tmp_path)[0] == 0
+    code, output = jobs.run([*sweep, "-n", "2"], tmp_path)
+    assert (code, "its codec encoded nothing" in output) == (2, True), output
 
 
 def test_a_bad_value_stops_the_sweep_before_its_first_run(tmp_path):

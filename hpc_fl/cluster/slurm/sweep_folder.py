@@ -1,5 +1,6 @@
 """Finds a sweep's runs in its folder by their settings, and says which of them have work left."""
 
+import json
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -311,8 +312,8 @@ def _find(
     way_to_continue = "add --resume" if len(similar) == 1 else "--resume its own folder"
     raise ConfigError(
         f"{key}: got {values.get(key)!r}, but the run in {run.path} has {run.values.get(key)!r} and "
-        f"otherwise the same settings; to continue that run, give its value or {way_to_continue}, and for a "
-        f"second run, put {key} into --array"
+        f"otherwise the same settings; to keep that run, give {key}={json.dumps(run.values.get(key))}, to "
+        f"change it, {way_to_continue}, and for a second run, put {key} into --array"
     )
 
 
