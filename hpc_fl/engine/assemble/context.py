@@ -40,7 +40,7 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
+from hpc_fl.engine.assemble.data.site_division import require_no_other_division, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.models.attributes import check_attributes
 from hpc_fl.engine.assemble.models.devices import main_device
@@ -251,7 +251,10 @@ def assemble_run(
     if not before.resumed:
         require_usable_data(asked, opened, own_model=own_model)
         if not asked.data.local:  # Rank 0's settings count.
-            asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
+            unset_by_lead = allgather_json(world, unset)[0]
+            if dataset is None:
+                require_no_other_division(asked, opened, unset_by_lead)
+            asked = with_sites_as_parties(asked, opened, unset_by_lead)
     parties_of = partial(make_parties, asked, unset=unset, own_model=own_model, components=components)
     parties = parties_of(opened, transport, device, placement, before)
     try:

@@ -273,10 +273,10 @@ def _values_of(key: str, by_run: Sequence[Mapping[str, str]]) -> str:
 
 
 def _name_sections(settings: Sequence[dict[str, str]]) -> None:
-    """Give a section that is null in some runs, such as ``training.dp``, a value in the others too."""
-    null_keys = {key for run_settings in settings for key, value in run_settings.items() if value == "null"}
-    for section in null_keys:
-        for run_settings in settings:
+    """Give a section that is one value in some runs, such as a null ``training.dp``, one in the others."""
+    keys = {key for run_settings in settings for key in run_settings}
+    for run_settings in settings:
+        for section in sorted(keys - run_settings.keys()):
             inner = [
                 f"{key}: {value}" for key, value in run_settings.items() if key.startswith(f"{section}.")
             ]
@@ -358,6 +358,10 @@ def _settings(run: RunRecords) -> dict[str, str]:
             description += f", {run.started.get('parameters', 0):,} parameters"
         flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key}
         flat[key] = description
+
+    if run.started.get("facts", {}).get("partition") == "as given":  # No configured partition has applied.
+        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != "partition"}
+        flat["partition"] = "natural"
 
     codec = str(run.started.get("facts", {}).get("codec"))
     if "encodes nothing" in codec:  # Otherwise the table would say that compression costs no accuracy.

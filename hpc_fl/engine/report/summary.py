@@ -174,7 +174,7 @@ def _format_score(group: RunGroup, score: str) -> str:
         return "-"
     mean, spread = mean_and_spread(group.values(score))
     about = "~" if group.is_inexact(score) else ""
-    return f"{about}{mean:.4f}" + (f" ± {spread:.4f}" if len(group.runs) > 1 else "")
+    return f"{about}{mean:.4f}" + (f" ± {spread:.4f}" if group.seeds > 1 or spread else "")
 
 
 def _format_cost_to_target(group: RunGroup, target: float) -> str:

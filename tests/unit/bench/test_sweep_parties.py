@@ -74,7 +74,6 @@ SOURCES = {
     "groups": "data: mine:groups",
     "from_torch": "data: mine:named",
     "from_torch with padded dictionaries": "data: mine:texts",
-    "from_torch with idle keys": "data: mine:named\nparties: 5\npartition: shuffle",
     "files": "data: {name: files, train: 'site*.csv', test: test.csv}",
     "leaf": "data: {name: leaf, root: leaf}\npartition: natural",
 }

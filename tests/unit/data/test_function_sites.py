@@ -12,6 +12,7 @@ import hpc_fl
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_party
 from hpc_fl.data import ArraySource, Dataset, LocalData, LocalParty
 from hpc_fl.engine.assemble.data import party_data
+from hpc_fl.engine.report.groups import read_groups
 
 X = np.random.default_rng(0).normal(size=(2, 12, 3)).astype(np.float32)
 Y = (X.sum(-1) > 0).astype(np.int64)
@@ -123,3 +124,31 @@ def test_a_run_that_began_without_names_keeps_its_weights_by_id_and_gains_the_na
     whole = train(tuples, tmp_path / "whole", weights, "rounds=2")
     assert torch.equal(resumed.model.weight, whole.model.weight)
     assert last_record(tmp_path / "old")["by_party"].keys() == {"0", "1"}
+
+
+def named_torch_parties():
+    sites = {name: TensorDataset(*map(torch.from_numpy, arrays[:2])) for name, arrays in tuples().items()}
+    return hpc_fl.from_torch(sites, sites["north"])
+
+
+@pytest.mark.parametrize("setting", ["partition.alpha=0.1", "parties=3"])
+def test_a_division_that_cannot_apply_to_named_parties_is_refused(setting, tmp_path):
+    def configured(*settings):
+        return hpc_fl.make_config(
+            SETTINGS | {"data": f"{__name__}:named_torch_parties", "model": "mlp"}, settings
+        )
+
+    with pytest.raises(hpc_fl.errors.ConfigError, match="set partition=natural parties=2"):
+        hpc_fl.train(configured(setting), run_dir=tmp_path / "refused")
+    hpc_fl.train(configured("partition=natural", "parties=2"), run_dir=tmp_path / "advised")
+
+
+def test_compare_names_the_division_and_the_weights_that_have_applied(tmp_path):
+    train(named_torch_parties, tmp_path / "named", "strategy.weighting={south: 1, north: 3}")
+    train(tuples, tmp_path / "pooled", "partition=shuffle")
+    named, pooled = read_groups([tmp_path])
+    assert (named.shown("partition"), pooled.shown("partition")) == ("natural", "shuffle")
+    assert ("north: 3" in named.shown("strategy.weighting"), pooled.shown("strategy.weighting")) == (
+        True,
+        "samples",
+    )

@@ -134,9 +134,8 @@ def test_a_second_module_of_the_same_name_is_refused(tmp_path, monkeypatch):
     for folder in (tmp_path / "first", tmp_path / "second"):
         folder.mkdir()
         (folder / "namesake.py").write_text(MODULE)
-        (folder / "run.yaml").write_text(
-            "{rounds: 1, pythonpath: ., data: 'namesake:data', model: 'namesake:model'}"
-        )
+        model = "{name: 'namesake:model', args: {width: 3}}"
+        (folder / "run.yaml").write_text(f"rounds: 1\npythonpath: .\ndata: namesake:data\nmodel: {model}")
         configs.append(hpc_fl.load_config(folder / "run.yaml", ["telemetry.report=false"]))
     hpc_fl.train(configs[0], run_dir=tmp_path / "a")
     with pytest.raises(ConfigError, match=r"already imported .*first/namesake\.py"):

@@ -62,6 +62,20 @@ def with_sites_as_parties(config: Config, opened: Dataset | LocalData, unset: Co
     return divided
 
 
+def require_no_other_division(config: Config, opened: Dataset | LocalData, unset: Collection[str]) -> None:
+    """Raise ConfigError if a configuration divides data that its own function has given to named parties."""
+    if config.data.local or not isinstance(opened, LocalData) or opened.named is None:
+        return
+    count = len(opened.named.names)
+    asks_for_partition = "partition" not in unset and config.partition.name != "natural"
+    if asks_for_partition or ("parties" not in unset and config.parties != count):
+        raise ConfigError(
+            f"{'partition' if asks_for_partition else 'parties'}: {config.data.name} gives from_torch a data "
+            f"set for each of {count} parties. To keep those, set partition=natural parties={count}. To "
+            "divide the samples again, pass from_torch one data set, such as a ConcatDataset."
+        )
+
+
 def _count(opened: Dataset | LocalData) -> int:
     """Return the number of sites, files or groups."""
     if isinstance(opened, Dataset):
