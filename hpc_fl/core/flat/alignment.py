@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from hpc_fl.core.flat.segments import Segment
-from hpc_fl.core.huge_pages import with_huge_pages
 from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor
 
 ALIGNMENT: Final = 16
@@ -35,8 +34,7 @@ def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
     # A float32 has 4 bytes, here and below.
     needs_margin = device.type == "cuda" and any(4 * segment.start % ALIGNMENT for segment in segments)
     margin = _MARGIN if needs_margin else 0
-    memory = torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)
-    return with_huge_pages(memory)[margin:-ROOM]
+    return torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)[margin:-ROOM]
 
 
 def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, int]:

@@ -9,7 +9,6 @@ from math import prod
 import torch
 from torch import Tensor
 
-from hpc_fl.core.huge_pages import with_huge_pages
 from hpc_fl.core.multidevice.tensor import DeviceSpan, MultiDeviceTensor, from_parts
 
 
@@ -79,7 +78,7 @@ class DeviceLayout:
     def empty(self, *leading: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Allocate a tensor of shape (*leading, n) with contiguous parts and one allocation per device."""
         if len(self.spans) == 1:
-            return with_huge_pages(torch.empty((*leading, self.n), dtype=dtype, device=self.spans[0].device))
+            return torch.empty((*leading, self.n), dtype=dtype, device=self.spans[0].device)
         # Each device's allocation is cut into a block for each of its spans, which take them in order.
         blocks = {}
         for device in self.devices:

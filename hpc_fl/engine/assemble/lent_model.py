@@ -9,13 +9,12 @@ from torch import Tensor
 from hpc_fl.checkpoint.lazy import LazyTensor, read_range
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.huge_pages import host_copy
 from hpc_fl.core.slots import bitwise_equal
 
 
 def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a copy of each tensor in host memory."""
-    return {key: host_copy(tensor) for key, tensor in tensors.items()}
+    return {key: tensor.detach().to("cpu", copy=True) for key, tensor in tensors.items()}
 
 
 def lend_model(state: Mapping[str, Tensor], model: FlatModel, params: Tensor) -> dict[str, Tensor]:

@@ -89,7 +89,7 @@ class Rounds(ABC):
     is_private: bool = False
 
     def __post_init__(self) -> None:
-        self.params = self.model.layout.distribute(self.model.values)
+        self.params = self.model.values.clone()
         self.causes: dict[int, str] = {}
         self.warnings: list[str] = []
         self.registry = StateRegistry()

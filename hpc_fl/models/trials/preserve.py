@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpc_fl.core.huge_pages import host_copy
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.slots import as_bytes, bitwise_equal, checksum, named_tensors
@@ -238,7 +237,7 @@ def _snapshot(buffer: Tensor) -> Tensor:
         return deepcopy(buffer.detach())
     if is_packed(buffer):
         return _bytes_on_host(buffer)
-    return host_copy(buffer)
+    return buffer.detach().to("cpu", copy=True)
 
 
 def _copy_back(tensor: Tensor, saved: Tensor) -> None:
