@@ -395,7 +395,7 @@ def _with_training(
     ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
     accepted = placed.before.accepted.union(placed.config.accept)
-    with as_trial(flat, guard):
+    with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
         kept_attributes = check_attributes(placed, transport, accepted)
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
     training_placement, store = place_training(

@@ -92,9 +92,9 @@ def _accepts_no_guarantee(config: Config, before: ResumeInfo) -> bool:
 
 
 @contextmanager
-def as_trial(model: FlatModel, guard: ModelGuard | None) -> Iterator[None]:
-    """Undo what the block's passes do to a placed model. In a run with noise, ``guard`` checks the result."""
-    with nullcontext() if guard is None else guard.trial(), trial(model.module):
+def as_trial(model: FlatModel, guard: ModelGuard | None, *, weights: bool = True) -> Iterator[None]:
+    """Surround passes of a placed model with a :func:`trial`. In a run with noise, ``guard`` checks them."""
+    with nullcontext() if guard is None else guard.trial(), trial(model.module, weights=weights):
         yield
 
 

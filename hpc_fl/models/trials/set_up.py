@@ -50,20 +50,12 @@ def make_set_up(module: nn.Module, call: Callable[[], object], other_call: Calla
         with seeded_numpy(seed):
             call()
 
-    with trial(module):
-        weights = InitialWeights(module)
-        call()
-        initialised = weights.set_only_once(call)
-    created = _tensors_set_once(module, call, other_call)
-    if created:
-        from_others = _tensors_set_once(module, other_call, call)
-        # A digest begins with the shape. A table whose shape follows that of the batch is taken for a cache.
-        for name, values in from_others.items():
-            first = created.get(name)
-            if first is not None and values is not None and first[0] == values[0] and first != values:
-                initialised.append(name)
-    once = _objects_set_once(module, call)
-    drawn = drawn_at_first_call(module, call_with_seed) if once else []
+    once, writes_tensors = _objects_set_once(module, call)
+    drawn = _drawn_among(module, once, call_with_seed, weights=writes_tensors)
+    initialised: list[str] = []
+    created: dict[str, Digest | None] = {}
+    if writes_tensors:  # Most first calls only set an attribute, as the classifiers of transformers do.
+        initialised, created = _tensors_of_first_call(module, call, other_call)
     lasting = [place for place in once if place in drawn or _is_registered(place)]
     if not (initialised or created or lasting):
         return []
@@ -80,6 +72,25 @@ def make_set_up(module: nn.Module, call: Callable[[], object], other_call: Calla
         module.train(mode)
         tensors.restore_values(keep=parameters.intersection(initialised).union(created))
     return sorted(set(initialised))
+
+
+def _tensors_of_first_call(
+    module: nn.Module, call: Callable[[], object], other_call: Callable[[], object]
+) -> tuple[list[str], dict[str, Digest | None]]:
+    """Return the tensors that the first call initialises, and the result of :func:`_tensors_set_once`."""
+    with trial(module):
+        weights = InitialWeights(module)
+        call()
+        initialised = weights.set_only_once(call)
+    created = _tensors_set_once(module, call, other_call)
+    if created:
+        from_others = _tensors_set_once(module, other_call, call)
+        # A digest begins with the shape. A table whose shape follows that of the batch is taken for a cache.
+        for name, values in from_others.items():
+            first = created.get(name)
+            if first is not None and values is not None and first[0] == values[0] and first != values:
+                initialised.append(name)
+    return initialised, created
 
 
 @contextmanager
@@ -122,22 +133,46 @@ def _is_registered(place: Place) -> bool:
 
 def drawn_at_first_call(module: nn.Module, call: Callable[[int], object]) -> list[Place]:
     """Return the places that only the first call fills, with values that depend on the seed of ``call``."""
-    first, second = (_objects_set_once(module, partial(call, seed)) for seed in (0, 1))
-    return [place for place in first if place in second and not are_close(first[place], second[place])]
+    once, writes_tensors = _objects_set_once(module, partial(call, 0))
+    return _drawn_among(module, once, call, weights=writes_tensors)
 
 
-def _objects_set_once(module: nn.Module, call: Callable[[], object]) -> dict[Place, Change]:
+def _drawn_among(
+    module: nn.Module, places: Collection[Place], call: Callable[[int], object], *, weights: bool
+) -> list[Place]:
+    """Return the ``places`` whose values depend on the seed. ``weights`` is the argument of the trials."""
+
+    def changes_with(seed: int) -> dict[Place, Change]:
+        with trial(module, weights=weights) as record:
+            call(seed)
+            return record.objects.changes()
+
+    if not places:
+        return []
+    first = changes_with(0)
+    second = changes_with(1)
+    filled = (place for place in places if place in first and place in second)
+    return [place for place in filled if not are_close(first[place], second[place])]
+
+
+def _objects_set_once(module: nn.Module, call: Callable[[], object]) -> tuple[dict[Place, Change], bool]:
+    """Return the places that only the first call changes, and whether it changes or assigns any tensor."""
+    before = named_tensors(module)
     with trial(module) as record:
         call()
         changes = record.objects.changes()
-        repeated = _repeated(module, call, changes)
-    return {place: change for place, change in changes.items() if place not in repeated}
+        is_assigned = any(tensor is not before.get(name) for name, tensor in named_tensors(module).items())
+        writes_tensors = is_assigned or bool(record.tensors.changed())
+        repeated = _repeated(module, call, changes, weights=False)
+    return {place: change for place, change in changes.items() if place not in repeated}, writes_tensors
 
 
-def _repeated(module: nn.Module, call: Callable[[], object], changes: Collection[Place]) -> set[Place]:
+def _repeated(
+    module: nn.Module, call: Callable[[], object], changes: Collection[Place], *, weights: bool = True
+) -> set[Place]:
     """Return the places that a further call changes, if it finds the layers unfrozen that it has frozen."""
     frozen = {str(place) for place in changes if place.key == "requires_grad"}
-    with trial(module):
+    with trial(module, weights=weights):
         for name, parameter in module.named_parameters():
             if f"{name}.requires_grad" in frozen:
                 parameter.requires_grad_(True)

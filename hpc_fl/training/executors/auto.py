@@ -135,7 +135,7 @@ def _copy_of(model: FlatModel) -> Iterator[tuple[FlatModel, Tensor]]:
         with suppress(Exception):
             twin = model.twin(shared)
     received = model.values.clone() if twin is None else model.values
-    with trial(model.module, weights=twin is None):  # A copy's hooks and closures may reach the model.
+    with trial(model.module):  # A copy's hooks and closures may reach the model.
         yield twin or model, received
     model.load(received)
 

@@ -15,7 +15,9 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.forward import PLAIN_CALL
 from hpc_fl.errors import ModelError
+from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up
 from hpc_fl.models.trials.undo import trial
 
 # ruff: noqa: NPY002
@@ -513,3 +515,18 @@ def test_a_llama_that_prepares_itself_at_its_first_call_trains(options, tmp_path
     data = hpc_fl.from_torch({"a": rows[:2], "b": rows[2:4]}, rows[4:])
     trained = train(lambda: transformers.LlamaForCausalLM(config), tmp_path, sites=data)
     assert len(trained(tokens, output_hidden_states=True).hidden_states) == 2
+
+
+def test_a_first_call_that_only_sets_an_attribute_costs_few_trial_passes():
+    calls = []
+
+    def note_problem_type(layer, _inputs):
+        calls.append(layer.training)
+        layer.problem_type = "classes"
+
+    module = nn.Linear(2, 2)
+    module.register_forward_pre_hook(note_problem_type)
+    call = partial(call_in_both_modes, module, PLAIN_CALL, torch.ones(2, 2), None)
+    assert make_set_up(module, call, call) == []
+    assert len(calls) <= 8
+    assert not hasattr(module, "problem_type")

@@ -12,6 +12,7 @@ from hpc_fl.data import Dataset
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.models.own_loss_check import own_class_weights
 from hpc_fl.errors import MicrobatchError
+from hpc_fl.models.trials.undo import trial
 from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.objectives.objective import OwnLoss
 
@@ -33,7 +34,10 @@ def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset
     if choose_split(config).kind is SplitKind.UNTRACED:
         return
     is_own_loss = isinstance(loss, OwnLoss)
-    is_separable = _is_own_mean(model, dataset) if is_own_loss else _scores_each_sample(model, loss, dataset)
+    with trial(model.module):
+        is_separable = (
+            _is_own_mean(model, dataset) if is_own_loss else _scores_each_sample(model, loss, dataset)
+        )
     if not is_separable:
         source = "the model" if is_own_loss else "training.loss"
         raise MicrobatchError(
