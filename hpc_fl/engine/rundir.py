@@ -107,6 +107,15 @@ class RunDir:
         writable = os.access(self.path, os.W_OK) and self.path.stat().st_mode & 0o222
         return self.path / name if writable else Path(f"{self.path.resolve().name}-{name}")
 
+    def has_completed(self) -> bool:
+        """Return whether the run's last start has reached its last round or its target."""
+        reason = ""
+        with suppress(OSError, HpcFlError):
+            for event in JsonlFile(self.path / EVENTS_FILE):
+                if event.get("event") in ("RunStarted", "RunFinished"):
+                    reason = event.get("reason", "")
+        return reason.startswith("completed")
+
     def holds_run(self) -> bool:
         """Return whether the folder contains a run, intact or damaged, that this user may enter."""
         return any(os.access(file, os.F_OK) for file in (self.config, self.metrics, self.checkpoints))

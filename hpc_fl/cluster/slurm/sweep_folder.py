@@ -22,10 +22,9 @@ from hpc_fl.config.data import DIVISION, Files, Npz, unset_division
 from hpc_fl.config.load import apply_overrides, dump_settings, parse_yaml, yaml_text
 from hpc_fl.config.scopes import leaves
 from hpc_fl.core.own_files import is_run_folder
-from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.engine.resumed_config import changeable_on_resume, settings_for_job
 from hpc_fl.engine.rundir import SWEEP_RUNS, RunDir
-from hpc_fl.errors import ConfigError, HpcFlError
+from hpc_fl.errors import ConfigError
 
 _BOOKKEEPING: Final = ("name", "runs", "telemetry", "checkpoint", "trace", "accept")
 """Keys that do not change a result, and so tell two runs apart only if the sweep varies them."""
@@ -120,12 +119,7 @@ class _StoredRun:
         """Return whether the run has completed, with at least these rounds and the same rule for its end."""
         if self.resolved is None or self.resolved.rounds < config.rounds or self.resolved.stop != config.stop:
             return False
-        reason = ""
-        with suppress(OSError, HpcFlError):
-            for event in JsonlFile(self.path / EVENTS_FILE):
-                if event.get("event") in ("RunStarted", "RunFinished"):
-                    reason = event.get("reason", "")
-        return reason.startswith("completed")
+        return RunDir(self.path).has_completed()
 
 
 class _Wanted(NamedTuple):

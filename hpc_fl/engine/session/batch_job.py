@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections import Counter
+from collections.abc import Mapping
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
@@ -20,8 +21,9 @@ from hpc_fl.engine.resumed_config import changeable_on_resume
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError
 
-_CALLS_WITHOUT_FOLDER: Final = Counter[str]()
-"""The number of this process's calls so far, by the digest of their settings."""
+_CALLS_SO_FAR: Final = Counter[str]()
+"""The number of this process's calls without a folder, by each of two digests of their settings."""
+_FOLDERS_SO_FAR: Final[list[Path]] = []
 
 
 def run_in_job(
@@ -39,7 +41,7 @@ def run_in_job(
         all_ranks: Whether all of the job's ranks make this call together.
 
     Raises:
-        ConfigError: If an earlier start has made several calls that this one may repeat.
+        ConfigError: If it is unknown which run of an earlier start the call continues.
     """
     if (job := job_folder()) is None:
         return run_dir, resume
@@ -53,27 +55,51 @@ def run_in_job(
     is_main = threading.current_thread() is threading.main_thread() and not is_started_by_script()
     if resume or not all_ranks or not is_main:
         return None, resume
-    digest = _digest(config)
-    _CALLS_WITHOUT_FOLDER[digest] += 1
-    call = _CALLS_WITHOUT_FOLDER[digest]
-    if call > 1:
-        folder = job / f"run-{digest}-{call}"
-        folder.mkdir(exist_ok=True)  # The next start must see this call, even if a signal stops it now.
-        return folder, True
-    if (job / f"run-{digest}-2").exists():
+    folder = _folder_of_call(job, config)
+    _FOLDERS_SO_FAR.append(folder)
+    if not RunDir(folder).holds_run():
+        _require_no_abandoned_run(job)
+    return folder, True
+
+
+def _folder_of_call(job: Path, config: Config) -> Path:
+    """Return the folder for these settings. The first run of its kind keeps it under more ``rounds``."""
+    values = leaves(config.model_dump(mode="json"))
+    kind = _digest({key: value for key, value in values.items() if not changeable_on_resume(key)})
+    name = f"run-{kind}-{_digest(values)}"
+    _CALLS_SO_FAR[name] += 1
+    if _CALLS_SO_FAR[name] > 1:
+        name += f"-{_CALLS_SO_FAR[name]}"
+        (job / name).mkdir(exist_ok=True)  # The next start must see this call, even if a signal stops it now.
+    elif (job / f"{name}-2").exists():
         raise ConfigError(
             f"run_dir: an earlier start of the job in {job} has called train several times with these "
             "settings, so it is unknown which run this call continues. Give each call its own run_dir, such "
-            f"as {job} for the first and {job / f'run-{digest}-2'} for the second, and resume=True."
+            f"as {job / f'{name}-2'} for the second, and resume=True."
         )
+    if _CALLS_SO_FAR[kind] or (job / name).exists():
+        return job / name
+    _CALLS_SO_FAR[kind] += 1
     # A script that was told the job's folder may pass it to another call.
-    if "--run-dir" not in sys.argv and claim_job_folder(digest):
-        return job, True
-    return job / f"run-{digest}", True
+    if "--run-dir" not in sys.argv and claim_job_folder(kind):
+        return job
+    return job / f"run-{kind}"
 
 
-def _digest(config: Config) -> str:
-    """Return a checksum of the settings that a resumed run may not change."""
-    values = leaves(config.model_dump(mode="json"))
-    lasting = {key: value for key, value in values.items() if key == "name" or not changeable_on_resume(key)}
-    return blake2b(repr(lasting).encode(), digest_size=4).hexdigest()
+def _require_no_abandoned_run(job: Path) -> None:
+    """Raise ConfigError if an earlier start has left a run unfinished that no call has continued."""
+    folders = sorted(job.glob("run-????????*"))
+    if "--run-dir" not in sys.argv:
+        folders.append(job)
+    for folder in folders:
+        run = RunDir(folder)
+        if folder not in _FOLDERS_SO_FAR and run.holds_run() and not run.has_completed():
+            raise ConfigError(
+                f"run_dir: an earlier start of the job has left the run in {folder} unfinished, but this "
+                "call has other settings than its config.yaml. To continue that run, give it the same "
+                "settings at every start. For a new run, give the call its own run_dir, or submit a new job."
+            )
+
+
+def _digest(values: Mapping[str, object]) -> str:
+    return blake2b(repr(values).encode(), digest_size=4).hexdigest()

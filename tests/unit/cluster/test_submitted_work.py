@@ -283,10 +283,15 @@ def test_a_script_gets_the_options_that_it_defines():
     assert Path("arguments").read_text() == f"<mine.py><--resume><--run-dir><{Path('study').absolute()}>"
 
 
+def forget_calls(monkeypatch):
+    monkeypatch.setattr(batch_job, "_CALLS_SO_FAR", Counter())
+    monkeypatch.setattr(batch_job, "_FOLDERS_SO_FAR", [])
+
+
 def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
     def script(rounds):
         start("study/job.sbatch")  # It prepares the notes.
-        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", Counter())
+        forget_calls(monkeypatch)
         results = []
         for seed, folder in enumerate((None, None, "own")):
             config = hpc_fl.load_config("mine.yaml", [f"rounds={rounds}", f"seed={seed}"])
@@ -317,19 +322,26 @@ def test_a_script_resumes_its_runs_without_an_argument_for_that(monkeypatch):
 
 
 def test_a_requeued_search_never_gets_the_run_of_another_trial(monkeypatch):
-    def script(*seeds):
-        monkeypatch.setattr(batch_job, "_CALLS_WITHOUT_FOLDER", Counter())
-        configs = (hpc_fl.load_config("mine.yaml", [f"seed={seed}"]) for seed in seeds)
+    def script(*settings):
+        forget_calls(monkeypatch)
+        configs = (hpc_fl.load_config("mine.yaml", [setting]) for setting in settings)
         return [batch_job.run_in_job(config, None, resume=False, all_ranks=True)[0] for config in configs]
 
     monkeypatch.setenv("HPC_FL_JOB_NOTES", str(Path("study/.job").absolute()))
     monkeypatch.setenv("HPC_FL_JOB_SCRIPT", "mine.py")
     monkeypatch.setattr(sys, "argv", ["mine.py"])
-    folders = script(0, 1, 2, 2)
-    assert len(set(folders)) == 4
-    assert script(1, 0) == [folders[1], folders[0]]
+    folders = script("rounds=5", "rounds=50", "seed=1", "seed=2", "seed=2")
+    assert len(set(folders)) == 5
+    folders[1].mkdir()  # as its run does
+    assert script("seed=1", "rounds=50", "rounds=5") == folders[2::-1]
+    assert script("rounds=5", "rounds=50") == folders[:2]
     with pytest.raises(hpc_fl.errors.ConfigError, match="Give each call its own run_dir"):
-        script(2)
+        script("seed=2")
+
+    # A seed from the clock would begin a new run at every start.
+    (folders[0] / "config.yaml").touch()
+    with pytest.raises(hpc_fl.errors.ConfigError, match="study unfinished"):
+        script("seed=77")
 
 
 def test_a_script_that_starts_a_copy_of_itself_keeps_the_jobs_folder():
