@@ -11,6 +11,7 @@ import logging
 import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from hpc_fl.checkpoint.agreement import Turn, on_every, on_root
 from hpc_fl.checkpoint.store import Snapshot, install_parts, write_part
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.background import submit
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import CheckpointError
 
@@ -84,7 +86,7 @@ class BestStore:
             self._latest.cancel()
         model_alone = replace(snapshot, parties={}, hosted=())
         self._thread = self._thread or ThreadPoolExecutor(1, "best round")
-        self._latest = self._thread.submit(self._complete, model_alone, *begun, has_model=False)
+        self._latest = submit(self._thread, partial(self._complete, model_alone, *begun, has_model=False))
 
     def wait(self) -> None:
         """Wait until the thread has written the last round. This is no collective."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Final
 
+from hpc_fl.core.background import submit
 from hpc_fl.errors import HpcFlError
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class FinalReport:
     def drawing(self) -> Iterator[None]:
         """Draw the plots during the block, in which no record may be added."""
         with ThreadPoolExecutor(1, "report") as thread:
-            self._plots = thread.submit(self._draw)
+            self._plots = submit(thread, self._draw)
             yield
 
     def _draw(self) -> Plots:

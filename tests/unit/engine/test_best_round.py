@@ -3,6 +3,7 @@
 import errno
 import json
 import math
+import sys
 import threading
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 from laws.training_laws import config
 from safetensors.torch import load_file
+from support import jobs
 from torch import nn
 from typer.testing import CliRunner
 
@@ -260,3 +262,17 @@ def test_the_lines_and_the_summary_show_a_monitored_metric(name, label, tmp_path
     output = printed(capsys)
     assert f"round 4/4 {label} 0.3000 accuracy " in output
     assert f"metric {name} 0.3000 (round 4), best 0.9000 (round 2)" in output
+
+
+def test_a_thread_that_outlives_the_main_thread_keeps_its_best_round_and_its_report(tmp_path):
+    script = (
+        "import threading, hpc_fl\n"
+        "config = hpc_fl.make_config({'rounds': 2, 'parties': 2, 'data': 'synthetic', 'model': 'mlp'})\n"
+        "def train(function=hpc_fl.train):\n"
+        "    threading.main_thread().join()\n"
+        "    function(config, run_dir='run')\n"
+        "threading.Thread(target=train).start()\n"
+    )
+    (tmp_path / "late.py").write_text(script)
+    _, output = jobs.run([sys.executable, "late.py"], tmp_path)
+    assert (tmp_path / "run" / "report.html").exists(), output
