@@ -141,6 +141,9 @@ def test_a_division_that_cannot_apply_to_named_parties_is_refused(setting, tmp_p
     with pytest.raises(hpc_fl.errors.ConfigError, match="set partition=natural parties=2"):
         hpc_fl.train(configured(setting), run_dir=tmp_path / "refused")
     hpc_fl.train(configured("partition=natural", "parties=2"), run_dir=tmp_path / "advised")
+    first = hpc_fl.train(configured(), run_dir=tmp_path / "first")
+    again = hpc_fl.train(hpc_fl.load_config(tmp_path / "first" / "config.yaml"), run_dir=tmp_path / "again")
+    assert again.loss == first.loss
 
 
 def test_compare_names_the_division_and_the_weights_that_have_applied(tmp_path):

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from hpc_fl.config import Config
+from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.data import counts_parties
 from hpc_fl.data import Dataset, LocalData
@@ -68,6 +68,8 @@ def require_no_other_division(config: Config, opened: Dataset | LocalData, unset
         return
     count = len(opened.named.names)
     asks_for_partition = "partition" not in unset and config.partition.name != "natural"
+    if "parties" not in unset and config.partition == make_config({}).partition:
+        asks_for_partition = False  # The config.yaml of such a run spells out this default, and their number.
     if asks_for_partition or ("parties" not in unset and config.parties != count):
         raise ConfigError(
             f"{'partition' if asks_for_partition else 'parties'}: {config.data.name} gives from_torch a data "
