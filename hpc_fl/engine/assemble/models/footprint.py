@@ -28,6 +28,7 @@ from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import graph_period
 from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.collective import uses_feedback
 from hpc_fl.engine.plan.components import component
 from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.errors import CodecError, TopologyError
@@ -180,6 +181,10 @@ class RunBuffers:
         return 4 * self._elements
 
     @property
+    def _has_feedback(self) -> bool:
+        return uses_feedback(self.config.exchange, self.algorithm.declared)
+
+    @property
     def _stored_parties(self) -> int:
         """The number of parties that have state by the end of the run."""
         config = self.config
@@ -194,7 +199,7 @@ class RunBuffers:
             return 0
         strategy = self.algorithm.strategy
         buffers = len(strategy.travels)
-        if exchange.keeps is False:  # A paired buffer has a residual even so.
+        if not self._has_feedback:  # A paired buffer has a residual even so.
             buffers = len(self.algorithm.paired) if self.ranks > 1 else 0
         # A single node has one level.
         senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
@@ -247,7 +252,7 @@ class RunBuffers:
         exchange = self.config.exchange
         strategy = self.algorithm.strategy
         sums = len(strategy.travels)  # The number of buffers that are sent.
-        feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
+        feedback = 0 if exchange.carrier in ("dense", "halves") or not self._has_feedback else sums
         per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
         own_model = config.streams or bool(exchange.own_elements)
         # Copies per rank and per party. Under allgather each party has a residual. A reduction keeps two for
@@ -332,7 +337,7 @@ class RunBuffers:
         exchange = self.config.exchange
         if self._on_cpu:
             return 1
-        if self._is_lean and exchange.carrier == "sharded" and exchange.keeps is False:
+        if self._is_lean and exchange.carrier == "sharded" and not self._has_feedback:
             return 0  # Without a residual, a GPU frees the sums after the exchange.
         return 2
 

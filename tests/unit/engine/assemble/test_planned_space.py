@@ -67,6 +67,7 @@ CASES = {
     "bfloat16": of(halves),
     "adapters": of(adapters),
     "gossip": of(backbone) | {"exchange": {"topology": "ring"}},
+    "own codec": of(layers) | {"exchange": {"codec": "hpc_fl.compression:OneBit", "collective": "allgather"}},
     "ditto": of(backbone) | {"strategy": "ditto"},
     "ensemble": of(backbone) | {"strategy": "ensemble"},
     "personal": of(layers) | {"training": {"steps": 1, "executor": "loop", "personal": ["3.*"]}},
