@@ -9,6 +9,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from hpc_fl.checkpoint.files import MANIFEST, DamagedError
 from hpc_fl.checkpoint.lazy import Range, concatenated
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.core.flat import FlatModel
@@ -58,7 +59,9 @@ def without_ranges(
 def with_ranges(
     stored: Mapping[str, Tensor], model: Mapping[str, Tensor], starts: Mapping[str, int]
 ) -> dict[str, Tensor]:
-    """Invert :func:`without_ranges`. The ``params`` of the result are lazy."""
+    """Invert :func:`without_ranges`. The ``params`` of the result are lazy. Raises DamagedError."""
+    if _REST not in stored or starts.keys() - model.keys():
+        raise DamagedError(f"{MANIFEST} names tensors that the files lack")
     tensors = dict(stored)
     rest = tensors.pop(_REST)
     ranges = []
@@ -66,6 +69,8 @@ def with_ranges(
     rest_position = 0
     for key in sorted(starts, key=starts.__getitem__):
         gap = starts[key] - position
+        if not 0 <= gap <= rest.numel() - rest_position:
+            raise DamagedError(f"{MANIFEST} gives {key} a place that does not fit the other tensors")
         ranges.append(Range(rest, rest_position, rest_position + gap))
         ranges.append(Range(model[key], 0, model[key].numel()))
         rest_position += gap

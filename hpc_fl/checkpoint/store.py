@@ -372,7 +372,8 @@ def read_manifest(folder: Path) -> Manifest:
         raise DamagedError(f"{MANIFEST} is missing") from error
     if layout.folder_name(manifest.round) != folder.name:
         raise DamagedError(f"{MANIFEST} is that of round {manifest.round}")
-    if unknown := {SERVER, *manifest.parties.values()} - manifest.files.keys():
+    needed = {SERVER, MODEL} if manifest.model_starts else {SERVER}
+    if unknown := {*needed, *manifest.parties.values()} - manifest.files.keys():
         raise DamagedError(f"{MANIFEST} has no record of {', '.join(sorted(unknown))}")
     return manifest
 

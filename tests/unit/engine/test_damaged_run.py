@@ -20,7 +20,7 @@ from hpc_fl.engine.report.html import render
 from hpc_fl.errors import ConfigError, HpcFlError
 
 MANIFEST = "checkpoints/round-00000002/manifest.json"
-BEST = "checkpoints/best/round-00000002/manifest.json"
+BEST = "checkpoints/best.json"
 FILES = ("config.yaml", "versions.json", "metrics.jsonl", "events.jsonl", BEST, MANIFEST)
 OTHERS: tuple[Any, ...] = ("text", 7, [], {}, None, [1, "x"], {"a": 1}, -1.5)
 

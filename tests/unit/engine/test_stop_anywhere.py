@@ -93,7 +93,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("file", ["best/round-00000002", "model.safetensors"])
+@pytest.mark.parametrize("file", ["checkpoints/best.json", "model.safetensors"])
 def test_a_kill_after_the_last_checkpoint_loses_no_file(file, tmp_path, monkeypatch):
     def replace(source, target, replace=Path.replace):
         if target.match(file):
