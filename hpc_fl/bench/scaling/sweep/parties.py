@@ -73,7 +73,9 @@ class RunParties:
         if not self.are_named:
             return {}
         settings = self.config.model_dump(mode="json")
-        function = {"name": f"{__name__}:{pooled.__name__}", "args": {"settings": settings}}
+        # The user's other functions may read the data's own arguments from ``run_config``.
+        arguments = settings["data"].get("args", {}) | {"unpooled_settings": settings}
+        function = {"name": f"{__name__}:{pooled.__name__}", "args": arguments}
         return {"data": settings["data"] | function}
 
     def __str__(self) -> str:
@@ -84,8 +86,8 @@ class RunParties:
         return f"{count:,} {noun} of partition {self.config.partition.name}"
 
 
-def pooled(settings: dict[str, Any]) -> Dataset:
+def pooled(unpooled_settings: dict[str, Any], **_: Any) -> Dataset:
     """Return the parties of a run with these settings as one data set. A point's job calls this by name."""
-    dataset = make_dataset(make_config(settings))
+    dataset = make_dataset(make_config(unpooled_settings))
     train = collated_together(dataset.train)
     return replace(dataset, train=train, test=collated_together(dataset.test), party_test=None)
