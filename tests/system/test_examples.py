@@ -151,18 +151,15 @@ RUN_ELSEWHERE = ("with_flower.py", "islands.py", "llama_parties.py")
 def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
     """As they were, all in one job. Those that are the same today have their own tests.
 
-    Those that need torchrun are in test_ddp_examples and test_islands. Flower's app does not use hpc_fl.
+    Those that need torchrun are in test_ddp_examples and test_islands, and the recipes in test_recipes.
+    Flower's app does not use hpc_fl.
     """
     make_pretrained(tmp_path / "model")
-    tickets = [f"{('film', 'awful')[row % 2]},{row % 2},{'abc'[row % 3]}\n" for row in range(60)]
-    (tmp_path / "tickets.csv").write_text("".join(["text,label,site\n", *tickets]))
     arguments = {
-        "text_classes.py": [f",tickets.csv,--model,{tmp_path / 'model'},--set,rounds=1"],
         "per_step_gossip.py": ["", ",allreduce"],
         "pretrained.py": [f",{tmp_path / 'model'}"],
         "language.py": [",".join(["", *instruction_example.prepare(tmp_path)])],
         "language_sites.py": [",written-sites"],
-        "sample_data.py": [",written-samples,--samples,2"],
     }
     silent.append(LATE_PIXEL)
     (folder,) = RELEASED.glob("*/examples")
@@ -170,15 +167,13 @@ def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
     for file in sorted(path for path in folder.rglob("*.*") if path.suffix in (".py", ".yaml")):
         today = EXAMPLES / file.relative_to(folder)
         is_unchanged = today.exists() and without_prose(today) == without_prose(file)
-        if not (is_unchanged or file.parent.name == "ddp" or file.name in RUN_ELSEWHERE):
+        if not (is_unchanged or file.parent.name in ("ddp", "recipes") or file.name in RUN_ELSEWHERE):
             calls += [f"{file}{more}" for more in arguments.get(file.name, [""])]
     output = start([str(RELEASED / "run_examples.py"), *calls], tmp_path, ranks=1)
     accuracies = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
     assert accuracies.keys() >= {call for call in calls if "per_step" in call}, output
-    assert re.search(r"text_classes.*test loss \S+ -> ", output), output
-    # These two start from a tiny model with random weights, and train only briefly.
-    brief = ("language", "text_classes")
-    learned = [accuracy for call, accuracy in accuracies.items() if not any(name in call for name in brief)]
+    # This one starts from a tiny model with random weights, and trains only briefly.
+    learned = [accuracy for call, accuracy in accuracies.items() if "language" not in call]
     assert all(float(accuracy) > 0.8 for accuracy in learned), output
 
 

@@ -112,6 +112,24 @@ def test_every_recipe_lowers_its_test_loss_with_four_bits(runs, folder):
 
 
 @pytest.mark.usefixtures("runs")
+def test_the_last_releases_recipes_still_run_and_train_the_same_models(runs, folder, real_libraries):
+    variables = real_libraries("trl", "bitsandbytes", "timm", "torchvision") | {
+        "HF_HOME": str(folder / "cache")
+    }
+    (released,) = (jobs.ROOT / "tests" / "released").glob("*/examples/recipes")
+    calls = [
+        f"{released}/{call.partition(' --set')[0]} --set {SHORT} --run-dir=released-{name}".replace(" ", ",")
+        for name, call in CALLS.items()
+    ]
+    program = recipes.python_arguments(IMPORT_TORCHVISION, released.parents[2] / "run_examples.py", *calls)
+    with only_expected_warnings(folder):
+        code, output = jobs.mpirun(2, *program, folder=folder, seconds=600, **variables)
+    assert code == 0, output
+    for name in runs:
+        before = read_weights(folder / f"released-{name}")
+        torch.testing.assert_close(before, read_weights(folder / f"script-{name}"), rtol=0, atol=0)
+
+
 def test_every_yaml_file_trains_and_scores_the_model_of_its_script(folder):
     for name in CALLS:
         of_script = folder / f"script-{name}"
