@@ -1,6 +1,7 @@
 """``benchmarks.commands``: the time of each step of a study, against the least work that the step needs."""
 
 import json
+import os
 import sys
 import tempfile
 import time
@@ -18,7 +19,6 @@ from hpc_fl.comm.launch.python import module_command
 from hpc_fl.core.telemetry.track import track
 
 _FOLDER: Final = Path(__file__).resolve().parent
-_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(_FOLDER.parents[1])}
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
@@ -60,6 +60,7 @@ def _study(task: str) -> dict[str, tuple[float, float]]:
 
 def _time(program: Sequence[str]) -> tuple[str, float]:
     """Return what a program prints, and its seconds from the start of its process to the end."""
+    search_path = os.pathsep.join(filter(None, [str(_FOLDER.parents[1]), os.environ.get("PYTHONPATH")]))
     start = time.perf_counter()
-    printed = run_command(program, TIME_LIMIT, **_VARIABLES)
+    printed = run_command(program, TIME_LIMIT, OMP_NUM_THREADS="1", PYTHONPATH=search_path)
     return printed, time.perf_counter() - start

@@ -6,6 +6,7 @@ from benchmarks import commands
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forked")
 def test_each_command_is_timed_through_both_interfaces():
     (records,) = commands.run({"tasks": "mlp", "times": "1"})
     assert [record.case for record in records] == [
