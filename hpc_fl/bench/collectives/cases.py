@@ -135,7 +135,7 @@ CASES: Final[Mapping[str, Case]] = {
     "dense mean": _reduction(Identity(), local={PLAIN_SUM: 1.15}, short={MPI: 3.0}, formula=_ring_bytes(4)),
     "bf16": _reduction(BF16(), local={HOROVOD: 0.7}, formula=_ring_bytes(2)),
     "qsgd 4 bit": _reduction(QSGD(width=4), local={HOROVOD: 0.9}),
-    "fourbit": _reduction(QSGD(4, rounding="nearest"), lab={"onebit rotated": 1.5}),
+    "fourbit": _reduction(QSGD(4, rounding="nearest"), lab={LIMIT: 1.5}),
     "onebit": _reduction(
         OneBit(),
         lab={HOROVOD: 1 / 8, GLOO: 1 / 8, FLOOR: _FLOOR_TARGET},
