@@ -163,6 +163,7 @@ nav:
       - benchmarks/panel.md
       - benchmarks/simulators.md
       - benchmarks/pretrained.md
+      - benchmarks/commands.md
       - benchmarks/round.md
       - benchmarks/strategies.md
       - benchmarks/final-loss.md

@@ -264,6 +264,7 @@ def test_the_lines_and_the_summary_show_a_monitored_metric(name, label, tmp_path
     assert f"metric {name} 0.3000 (round 4), best 0.9000 (round 2)" in output
 
 
+@pytest.mark.slow
 def test_a_thread_that_outlives_the_main_thread_keeps_its_best_round_and_its_report(tmp_path):
     script = (
         "import threading, hpc_fl\n"
