@@ -4,7 +4,8 @@ use_directory_urls: false # the built site also works when it is opened from dis
 exclude_docs: |
   /tools/
   __pycache__/
-watch: [hpc_fl, README.md, CHANGELOG.md, CONTRIBUTING.md]
+not_in_nav: /development/benchmarks/reports/
+watch: [hpc_fl, benchmarks, README.md, CHANGELOG.md, CONTRIBUTING.md]
 hooks: [docs/tools/site_hooks.py]
 
 validation:
@@ -45,88 +46,63 @@ plugins:
             show_source: false
 
 nav:
-  - Home: index.md
-  - Install: install.md
-  - Tutorial: tutorial.md
-  - Speed up a script:
-      - scripts/README.md
+  - Start:
+      - index.md
+      - install.md
+      - tutorial.md
+  - Train your model:
+      - train/model.md
+      - train/data.md
+      - train/pretrained.md
+      - train/own-loop.md
+      - train/results.md
+      - train/standard-jobs.md
+      - train/simulation.md
+      - train/extending.md
+  - Communicate less:
+      - communicate/compression.md
+      - communicate/gossip.md
+      - communicate/diloco.md
+      - communicate/asynchrony.md
+  - Your own script:
       - scripts/ddp.md
-      - scripts/hsdp.md
       - scripts/frameworks.md
       - scripts/horovod.md
-      - scripts/diloco.md
-      - scripts/collectives.md
-  - Simulate federated learning:
-      - federated/README.md
-      - federated/papers.md
-      - federated/standard-jobs.md
-      - federated/own-code.md
-      - federated/local-training.md
-      - federated/data.md
-      - federated/datasets.md
-      - federated/science.md
-      - federated/pretrained.md
-      - federated/compression.md
-      - federated/gossip.md
-      - federated/many-gpus.md
-      - federated/vertical.md
-      - federated/asynchrony.md
-      - federated/executors.md
-      - federated/placement.md
-      - federated/language.md
-      - federated/train-privately.md
-      - federated/privacy.md
-      - federated/dp-sgd.md
-      - federated/private-data.md
-      - federated/search.md
-      - federated/telemetry.md
-      - federated/extending.md
-  - Run on a cluster:
-      - cluster/README.md
-      - cluster/first-job.md
+      - scripts/rounds.md
+  - Clusters:
+      - cluster/slurm.md
       - cluster/machines.md
-      - cluster/own-script.md
-      - cluster/torchrun.md
       - cluster/gpu.md
-      - cluster/parallel.md
-      - cluster/multidevice.md
+      - cluster/split.md
       - cluster/checkpoints.md
       - cluster/fault-tolerance.md
-      - cluster/prediction.md
-  - Train across sites:
-      - sites/README.md
-      - sites/tables.md
-      - sites/subjects.md
-      - sites/pooled-fit.md
-      - sites/scores.md
-      - sites/policy.md
-      - sites/connections.md
-      - sites/threat-model.md
-      - sites/limits.md
+  - Privacy and sites:
+      - privacy/guarantees.md
+      - privacy/dp-sgd.md
+      - privacy/sites.md
+      - privacy/tables.md
+      - privacy/policy.md
+      - privacy/threat-model.md
+      - privacy/vertical.md
   - Algorithms:
-      - algorithms/README.md
-      - algorithms/fedavg.md
-      - algorithms/fedopt.md
-      - algorithms/drift.md
-      - algorithms/personal.md
-      - algorithms/whole-models.md
-      - algorithms/convex.md
-      - algorithms/robust.md
-      - algorithms/gossip.md
-      - algorithms/topologies.md
-      - algorithms/per-step.md
-      - algorithms/collectives.md
+      - algorithms/strategies.md
       - algorithms/codecs.md
-      - algorithms/error-feedback.md
+      - algorithms/collectives.md
+      - algorithms/gossip.md
+      - algorithms/robust.md
+      - algorithms/per-step.md
+      - algorithms/kernels.md
+  - Benchmarks:
+      - benchmarks/results.md
+      - benchmarks/scaling.md
   - Reference:
-      - glossary.md
+      - reference/limits.md
+      - reference/troubleshooting.md
+      - reference/metrics.md
+      - reference/glossary.md
       - reference/configuration.md
       - reference/compatibility.md
-      - reference/metrics.md
-      - reference/silent.md
-      - reference/troubleshooting.md
       - reference/disclosure.md
-      - reference/older-releases.md
       - reference/cli.md
       - API:
           - hpc_fl: reference/api/hpc_fl.md
@@ -157,35 +133,11 @@ nav:
           - hpc_fl.core.telemetry: reference/api/hpc_fl.core.telemetry.md
           - hpc_fl.comm: reference/api/hpc_fl.comm.md
           - hpc_fl.compression.backends: reference/api/hpc_fl.compression.backends.md
-  - Benchmarks:
-      - benchmarks/README.md
-      - benchmarks/compression.md
-      - benchmarks/panel.md
-      - benchmarks/simulators.md
-      - benchmarks/pretrained.md
-      - benchmarks/commands.md
-      - benchmarks/round.md
-      - benchmarks/strategies.md
-      - benchmarks/final-loss.md
-      - benchmarks/nodes.md
-      - benchmarks/hsdp.md
-      - benchmarks/time-to-loss.md
-      - benchmarks/diloco.md
-      - benchmarks/collectives.md
-      - benchmarks/horovod.md
-      - benchmarks/gossip.md
-      - benchmarks/step.md
-      - benchmarks/scaling.md
-      - benchmarks/split-models.md
-      - benchmarks/faults.md
-      - benchmarks/privacy.md
-      - kernels.md
   - Development:
-      - architecture.md
-      - decisions.md
-      - contributing.md
-      - development/panel.md
-      - development/targets.md
-      - development/experiments.md
-      - development/netlab.md
       - changelog.md
+      - contributing.md
+      - development/architecture.md
+      - development/decisions.md
+      - development/panel.md
+      - development/netlab.md
+      - development/benchmarks/README.md

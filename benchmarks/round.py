@@ -1,6 +1,6 @@
 """``benchmarks.round``: the time of a round, alternating with a plain torch loop in the same process.
 
-The round includes the exchange and its record. docs/benchmarks/round.md describes the method.
+The round includes the exchange and its record. benchmarks/reports/round.md describes the method.
 """
 
 import copy

@@ -2,7 +2,7 @@
 
 The virtual cluster, or lab, is a set of network namespaces on this machine. Each case runs in a process of
 its own there, which forks the coordinator and the workers. A commit is the completion of a round by a rank.
-The method is described in docs/benchmarks/faults.md.
+The method is described in benchmarks/reports/faults.md.
 """
 
 import sys

@@ -1,4 +1,4 @@
-# A node of 8 H100 GPUs, as in the runs that docs/cluster/prediction.md compares with. All values are assumed, not measured.
+# A node of 8 H100 GPUs, as in the runs that benchmarks/reports/prediction.md compares with. All values are assumed, not measured.
 # Kernels: 16 bytes an element at 8 x 3.35 TB/s (NVIDIA H100 data sheet) are 0.6 ps; 1 ps is counted.
 # Links: 500 Mbit/s between nodes; use --gbit for others. 80 ms: half way round the world.
 version: 1

@@ -1,7 +1,7 @@
 """MkDocs hooks that generate the API and CLI references, and publish the files that pages link to.
 
 Pages link to each other by their paths in the repository, so that the links also work without MkDocs. The
-hooks add the Markdown files of the repository's root to the site, and translate those links.
+hooks add the Markdown files of the root and of benchmarks/ to the site, and translate those links.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ from hpc_fl.bench import BENCHMARKS
 from hpc_fl.cli import app
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+_REPORTS: Final = sorted(ROOT.joinpath("benchmarks").rglob("*.md"))
 ROOT_PAGES: Final = {
     "README.md": "index.md",
     "CHANGELOG.md": "changelog.md",
     "CONTRIBUTING.md": "contributing.md",
+    **{str(path.relative_to(ROOT)): f"development/{path.relative_to(ROOT)}" for path in _REPORTS},
 }
+"""The place in the site of each page that is outside docs/."""
 _LINK: Final = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)")
 
 
@@ -62,8 +65,8 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
 
 def _target(page_uri: str, link: str) -> str:
     """Return the path in the repository that a page's link points to."""
-    folder = "" if page_uri in ROOT_PAGES.values() else posixpath.dirname(f"docs/{page_uri}")
-    return posixpath.normpath(posixpath.join(folder, link))
+    page = next((path for path, uri in ROOT_PAGES.items() if uri == page_uri), f"docs/{page_uri}")
+    return posixpath.normpath(posixpath.join(posixpath.dirname(page), link))
 
 
 def _uri(target: str) -> str:

@@ -91,7 +91,7 @@ def predict(
 ) -> None:
     """Predict the time of a round on many ranks, and the best codec.
 
-    Shows the time by phase, for each codec and collective. Starts no ranks. See docs/cluster/prediction.md
+    Shows the time by phase, for each codec and collective. Starts no ranks. See docs/benchmarks/scaling.md
     for the cost model and its error.
     """
     from hpc_fl.cluster.prediction.answer import answer

@@ -50,7 +50,7 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
     if name == "ReduceLROnPlateau":
         raise ValueError(
             "ReduceLROnPlateau needs a score, which a schedule does not get. Use LambdaLR with a function "
-            "whose factor a callback lowers: see 'Decay on a plateau' in docs/federated/own-code.md"
+            "whose factor a callback lowers: see 'Decay on a plateau' in docs/train/model.md"
         )
     if name not in known:
         names = ", ".join(sorted(known))

@@ -98,7 +98,7 @@ def test_codecs_accept_cupy_arrays() -> None:
 def test_the_example_of_the_kernel_page_gives_the_values_in_its_comments() -> None:
     import cupy
 
-    page = (Path(__file__).resolve().parents[2] / "docs" / "kernels.md").read_text()
+    page = (Path(__file__).resolve().parents[2] / "docs/algorithms/kernels.md").read_text()
     example = page.partition("```python\n")[2].partition("```")[0]
     names = {}
     exec(example, names)

@@ -38,7 +38,7 @@ def offered(root: Path) -> Iterator[tuple[str, str]]:
             if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
                 yield from ((module, name) for name in ast.literal_eval(node.value))
     for path in sorted([root / "README.md", *root.joinpath("docs").rglob("*.*")]):
-        if path.suffix in (".md", ".py") and path.parent.name != "tools" and path.stem != "older-releases":
+        if path.suffix in (".md", ".py") and path.parent.name != "tools":
             text = path.read_text()
             for module, names in _IMPORTS.findall(text):
                 yield from ((module, name) for name in re.findall(r"\w+", names) if name != "as")

@@ -1,7 +1,7 @@
 """``hpc-fl bench collectives``: reductions compared with Horovod, gloo and raw MPI in the same job.
 
 The network is the bottleneck on the virtual cluster (``where=lab``; needs root and iproute2), and computation
-is in shared memory (``where=local``). See docs/benchmarks/collectives.md.
+is in shared memory (``where=local``). See benchmarks/reports/collectives.md.
 """
 
 import sys

@@ -1,9 +1,8 @@
 """``hpc-fl bench kernels``: compression kernels compared with memory bandwidth and with plain torch code.
 
 On a CPU the baseline is ``torch.add(g, r, out=y)``, which moves 12 bytes per element, or its in-place form.
-On a GPU it is the time that a device copy needs for the operation's minimum traffic (docs/kernels.md). The
-kernels work in place. Every supported instruction set is measured, and all timings of a table are
-interleaved.
+On a GPU it is the time that a device copy needs for the operation's minimum traffic. The kernels work in
+place. Every supported instruction set is measured, and all timings of a table are interleaved.
 """
 
 import os

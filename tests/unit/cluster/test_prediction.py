@@ -273,8 +273,8 @@ def clock(text: str) -> float:
     ("run", "reported", "factor"), [("INTELLECT-1", 498.0, 2.0), ("SparseLoCo", 70.0, 1.5)]
 )
 def test_predictions_match_published_runs(run: str, reported: float, factor: float) -> None:
-    """By the command lines of docs/cluster/prediction.md, which also say what was assumed."""
-    page = (ROOT / "docs" / "cluster" / "prediction.md").read_text().replace("\\\n", "")
+    """By the command lines of benchmarks/reports/prediction.md, which also say what was assumed."""
+    page = (ROOT / "benchmarks/reports/prediction.md").read_text().replace("\\\n", "")
     (line,) = re.findall(rf"^# {run}\nhpc-fl predict (.*)$", page, re.MULTILINE)
     words = [
         str(ROOT / word) if word.startswith("configs/") else word for word in shlex.split(line, comments=True)

@@ -27,7 +27,10 @@ from hpc_fl.engine.resumed_config import _CHANGEABLE_ON_RESUME
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 FOLDER_PAGES: Final = [ROOT / folder / "README.md" for folder in ("kernels", "scripts", "slurm", "tests")]
-PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md"), *FOLDER_PAGES])
+MANUAL: Final = sorted(ROOT.joinpath("docs").rglob("*.md"))
+PAGES: Final = sorted(
+    [*ROOT.glob("*.md"), *MANUAL, *ROOT.joinpath("benchmarks").rglob("*.md"), *FOLDER_PAGES]
+)
 IDS: Final = [str(page.relative_to(ROOT)) for page in PAGES]
 QUIET: Final = {"progress": False, "tensorboard": False, "report": False}
 
@@ -67,8 +70,12 @@ def table_rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in row.split("|")] for row in rows]
 
 
+def section(page: Path, heading: str) -> str:
+    return page.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+
+
 def section_table(page: Path, heading: str) -> list[list[str]]:
-    rows = table_rows(page.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0])
+    rows = table_rows(section(page, heading))
     assert rows, heading
     return rows
 
@@ -123,7 +130,7 @@ def test_tables_of_codecs_say_what_the_specifications_say() -> None:
 
 
 def test_every_promise_of_the_threat_model_names_a_test_that_exists():
-    page = (ROOT / "docs" / "sites" / "threat-model.md").read_text()
+    page = (ROOT / "docs" / "privacy" / "threat-model.md").read_text()
     table = page.partition("| Promise | Test |\n|---|---|\n")[2].partition("\n\n")[0]
     sources = "".join(file.read_text() for file in ROOT.glob("tests/unit/**/test_*.py"))
     assert table
@@ -167,7 +174,7 @@ def test_each_benchmark_is_run_by_the_command_that_has_it() -> None:
         assert keys <= benchmarks.BENCHMARKS[given["name"]].options.keys(), given
 
     # The commands in prose count too, except in the notes on earlier releases.
-    text = " ".join(page.read_text() for page in PAGES if page.stem not in ("CHANGELOG", "older-releases"))
+    text = " ".join(page.read_text() for page in PAGES if page.stem != "CHANGELOG")
     assert set(re.findall(r"hpc-fl bench\s+([a-z_]+)", text)) <= bench.BENCHMARKS.keys()
     assert set(re.findall(r"python -m benchmarks\s+([a-z_]+)", text)) <= benchmarks.BENCHMARKS.keys()
 
@@ -188,14 +195,14 @@ def test_no_table_cell_holds_two_figures():
 
 
 def test_each_figure_of_the_readmes_results_is_on_a_page_that_it_links_to():
-    results = re.findall(r"^- .*", (ROOT / "README.md").read_text().partition("\n## ")[0], re.MULTILINE)
+    results = re.findall(r"^- .*", section(ROOT / "README.md", "Results"), re.MULTILINE)
     assert len(results) == 4
     assert [figures_without_source(result, ROOT) for result in results] == [[]] * 4
     assert figures_without_source(f"{results[1]} It is 3.14159 times as good.", ROOT) == ["3.14159"]
 
 
 def test_each_figure_of_the_best_and_worst_cases_is_on_a_page_that_its_row_links_to():
-    index = ROOT / "docs" / "benchmarks" / "README.md"
+    index = ROOT / "docs" / "benchmarks" / "results.md"
     for row in section_table(index, "Best and worst cases"):
         assert figures_without_source(" | ".join(row), index.parent) == [], row[0]
 
@@ -215,7 +222,7 @@ def test_the_readmes_line_for_each_interface_fits_its_signature():
 def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
     stops = re.findall(
         r"^\d\. `([\w.]+)` in \[.*?\]\(\.\./(.*?)\)",
-        (ROOT / "docs/architecture.md").read_text(),
+        (ROOT / "docs/development/architecture.md").read_text(),
         re.MULTILINE,
     )
     assert len(stops) == 9
@@ -226,7 +233,9 @@ def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
 
 
 def test_the_shown_specification_is_a_whole_one():
-    (shown,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/architecture.md").read_text(), re.DOTALL)
+    (shown,) = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs/development/architecture.md").read_text(), re.DOTALL
+    )
     assert f"\n\n{shown}\n\n" in (ROOT / "hpc_fl/compression/specs.py").read_text()
 
 
@@ -257,30 +266,35 @@ def test_the_readmes_further_line_selects_four_bits():
     assert make_config(compressed) == make_config(dense, ["exchange.codec=fourbit"])
 
 
-def test_each_release_of_the_changelog_begins_with_what_is_new():
-    text = (ROOT / "CHANGELOG.md").read_text()
-    openings = dict(re.findall(r"^##+ (?!Unreleased)(.+)\n\n(.*)", text, re.MULTILINE))
-    assert set(openings.values()) == {"New:"}
-
-
-def test_the_changelog_has_three_releases_and_the_archive_has_all_others():
-    recent, older = (
-        re.findall(r"^## 0\.(\d+)\.0$", (ROOT / page).read_text(), re.MULTILINE)
-        for page in ("CHANGELOG.md", "docs/reference/older-releases.md")
-    )
-    assert len(recent) == 3
-    assert [int(minor) for minor in recent + older] == list(range(int(recent[0]), 0, -1))
+def test_the_changelog_begins_with_one_table_of_the_breaks():
+    release = section(ROOT / "CHANGELOG.md", hpc_fl.__version__)
+    _sentence, table, *rest = release.strip().split("\n\n")
+    assert table.startswith("| Change | Why | Upgrade |\n")
+    assert all(len(row) == 3 and all(row) for row in table_rows(table))
+    assert table_rows("\n\n".join(rest)) == []
 
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    headings = re.findall(r"^## (?!Unreleased$)(.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert hpc_fl.__version__ == declared == headings[0]
-    assert all(re.fullmatch(r"\d+\.\d+\.\d+", heading) for heading in headings)
+    releases = re.findall(r"^## (\d+\.\d+\.\d+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert hpc_fl.__version__ == declared == releases[0]
+    assert len(releases) == 3
+
+
+def test_the_users_pages_have_at_most_40000_words():
+    generated = ("configuration.md", "compatibility.md", "disclosure.md")
+    pages = [page for page in MANUAL if page.parent.name != "development" and page.name not in generated]
+    assert sum(len(page.read_text().split()) for page in [ROOT / "README.md", *pages]) <= 40_000
+
+
+def test_the_readme_has_its_commands_on_the_first_screen():
+    first_screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:24])
+    for command in ("bash scripts/quickstart.sh", "bash scripts/test.sh", "hpc-fl train", "hpc-fl submit"):
+        assert command in first_screen
 
 
 def test_the_guide_lists_the_keys_that_a_resumed_run_may_change() -> None:
-    page = (ROOT / "docs" / "federated" / "README.md").read_text()
+    page = (ROOT / "docs" / "train" / "results.md").read_text()
     sentence = page.partition("A resumed run may change")[2].partition(". ")[0]
     assert sorted(re.findall(r"`([\w.]+)`", sentence)) == sorted(_CHANGEABLE_ON_RESUME)
 
@@ -290,7 +304,7 @@ def test_own_code_runs_by_name_and_from_a_script(
 ) -> None:
     from hpc_fl.engine.session import train
 
-    page = ROOT / "docs" / "federated" / "own-code.md"
+    page = ROOT / "docs" / "train" / "model.md"
     module, script, _layout, _plateau, _metrics = blocks(page, "python")
     (tmp_path / "mine.py").write_text(module)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""The layers of docs/architecture.md: an import points to a lower layer, or stays in its own package.
+"""The layers of the architecture page: an import points to a lower layer, or stays in its own package.
 
 A unit is a folder or a file directly under hpc_fl/. Imports inside functions, under TYPE_CHECKING and by
 `import_module("...")` count as well. errors.py imports nothing, and everybody may import it, on L0 too.
@@ -129,7 +129,7 @@ def test_imports_follow_the_layers() -> None:
 
 
 def test_the_architectures_diagram_shows_the_enforced_layers() -> None:
-    page = (PACKAGE.parent / "docs" / "architecture.md").read_text()
+    page = (PACKAGE.parent / "docs/development/architecture.md").read_text()
     diagram = page.partition("## Packages\n\n```text\n")[2].partition("```")[0]
     # A line names the units of a layer. Two spaces separate them from their description.
     shown_layers = [set(line.partition("  ")[0].split(", ")) for line in diagram.splitlines()]

@@ -50,20 +50,20 @@ def test_trainer_takes_other_samples_for_each_round_and_party(train):
     seen = set()
     rows = [{"x": torch.tensor([row / 1000]), "labels": row % 2} for row in range(1000)]
     names = {"transformers": transformers, "texts": [rows, rows]}
-    exec(recipe("federated/local-training.md", "Trainer("), names)
+    exec(recipe("train/own-loop.md", "Trainer("), names)
     train(names["local"], 2, model=Net)
     assert len(seen) > 3 * 80
 
 
 def test_the_fedbn_patterns_match_exactly_the_batchnorm_layers_of_the_resnet():
-    patterns = yaml.safe_load(recipe("algorithms/personal.md", "resnet18"))["training"]["personal"]
+    patterns = yaml.safe_load(recipe("algorithms/strategies.md", "resnet18"))["training"]["personal"]
     module = resnet18((1, 8, 8), 3, width=2)
     layers = {name.rpartition(".")[0] for name in personal_names(patterns, module)}
     assert layers == {name for name, layer in module.named_modules() if isinstance(layer, nn.BatchNorm2d)}
 
 
 def test_the_rate_decays_on_a_plateau_also_across_a_resume(train):
-    with pytest.raises(ConfigError, match=r"LambdaLR.*callback.*own-code\.md"):
+    with pytest.raises(ConfigError, match=r"LambdaLR.*callback.*model\.md"):
         hpc_fl.make_config({"training": {"schedule": {"name": "ReduceLROnPlateau"}}})
     rates = {}
 
@@ -72,7 +72,7 @@ def test_the_rate_decays_on_a_plateau_also_across_a_resume(train):
 
     for rounds in (3, 5):
         exec(
-            recipe("federated/own-code.md", "Plateau").partition("hpc_fl.train")[0],
+            recipe("train/model.md", "Plateau").partition("hpc_fl.train")[0],
             names := {"hpc_fl": hpc_fl},
         )
         train(stand_still, rounds, callbacks=[names["plateau"]], schedule=names["schedule"])
