@@ -58,6 +58,11 @@ def compress(
     without a step leave nothing in the residuals either. The scaler's current scale is found by wrapping
     ``GradScaler.scale``, and steps are seen through torch's global optimiser hooks.
 
+    To continue after a failed exchange, wrap the model in a new DDP module. Sharded replicas that have run
+    out of memory can all call ``reset_iter_state()`` and repeat the batch. Their exchange overlaps with the
+    backward pass only if the model registers its modules in the order of the forward pass, and its buffers
+    take 4 bytes per parameter of the shard.
+
     Args:
         model: The DDP module, a model that ``fully_shard`` has sharded on a mesh of replicas x shards, or
             ``torch.compile`` or Lightning Fabric's wrapper of either.

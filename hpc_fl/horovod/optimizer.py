@@ -402,7 +402,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
 ) -> Any:
     """Wrap an optimiser so that it steps on the gradients of all ranks. Every rank must call this.
 
-    Gradients are reduced in buckets while the backward pass is still running.
+    Gradients are reduced in buckets while the backward pass is still running. After
+    ``backward_passes_per_step`` passes, ``p.grad`` holds the reduced gradient, as with DDP. After fewer, or
+    without ``overlap``, it holds the rank's own.
 
     Where Horovod departs from plain PyTorch, this optimiser follows PyTorch:
 

@@ -186,7 +186,7 @@ def test_an_error_about_two_gpus_points_to_the_limits(body, trace, functions, tm
     settings = {"rounds": 1, "parties": 1, "partition": "shuffle", "device": "cuda"}
     settings |= {"parallel": {"trace": trace, "cuts": ["blocks.2"]}, "telemetry": batch_runs.QUIET}
     config = hpc_fl.make_config(settings)
-    with pytest.raises(ModelError, match=r'same device.*"Limits" in docs/cluster/parallel.md') as caught:
+    with pytest.raises(ModelError, match=r'same device.*"Limits" in docs/cluster/split.md') as caught:
         hpc_fl.train(config, model=partial(Net, body), dataset=data, run_dir=tmp_path, **functions)
     assert "samples" not in str(caught.value)
 

@@ -39,7 +39,7 @@ def run(script, *arguments):
 
 
 def tutorial():
-    page = (ROOT / "docs" / "scripts" / "README.md").read_text()
+    page = (ROOT / "docs" / "scripts" / "ddp.md").read_text()
     commands = re.findall(r"^torchrun --nproc-per-node 2 (\S+train\.py.*)$", page, re.MULTILINE)
     return [run(ROOT / script, *arguments) for script, *arguments in map(shlex.split, commands)]
 

@@ -45,7 +45,7 @@ def test_the_tutorial_compresses_learns_and_resumes_exactly(results):
 
 
 def test_the_tutorial_quotes_its_script():
-    page = (ROOT / "docs" / "scripts" / "README.md").read_text()
+    page = (ROOT / "docs" / "scripts" / "ddp.md").read_text().partition("## FSDP2 and HSDP")[0]
     script = (ROOT / "docs" / "examples" / "ddp" / "train.py").read_text()
     blocks = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     assert blocks

@@ -433,7 +433,7 @@ def test_torchrun_starts_a_rank_for_each_gpu(desk: Desk, option: str) -> None:
 
 
 def test_the_manuals_lines_run_a_ddp_script_with_srun_alone(desk: Desk) -> None:
-    lines = (ROOT / "docs/cluster/own-script.md").read_text().split("```sh\n")[-1].partition("```")[0]
+    lines = (ROOT / "docs/cluster/slurm.md").read_text().split("```sh\n")[-1].partition("```")[0]
     script = (EXAMPLES / "ddp/train.py").read_text().replace("default=120", "default=10")
     (desk.folder / "train.py").write_text(LOOPBACK_STORE + script)
     job = desk.sbatch("--nodes=2", _exports(), f'--wrap=PATH="$VIRTUAL_ENV/bin:$PATH"\n{lines}')

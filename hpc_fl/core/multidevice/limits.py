@@ -25,7 +25,7 @@ def explained_device_errors() -> Iterator[None]:
             raise
         raise ModelError(
             f"the model is split over several devices, and an operation got tensors of two of them: {cause}. "
-            'See "Limits" in docs/cluster/parallel.md for the code that a split cannot run. Move the '
+            'See "Limits" in docs/cluster/split.md for the code that a split cannot run. Move the '
             "operands to one device with .to(), or keep their layers in one stage with parallel.cuts."
         ) from error
 

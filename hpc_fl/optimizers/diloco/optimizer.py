@@ -58,6 +58,11 @@ class DiLoCo(OuterLoop, FixedOptions):
     and restarts are then torch's, and :meth:`step` advances a delayed exchange. On any other ``comm``,
     threads of hpc_fl do that, and a rank that fails ends the job.
 
+    On a process group, a lost rank makes :meth:`step` raise ``TransportError``. Save the model first then,
+    because ``state_dict`` may raise too. A ``delay`` above ``every // fragments`` gives a transfer on such a
+    group no more time. Under NCCL, a transfer overlaps fully only with no codec, 1-bit, top-k or chunks,
+    and with the defaults of ``offload`` and ``scheme``.
+
     Attributes:
         model: The model, with this rank's parameters on one device. Pass the DDP wrapper if there is one.
         comm: The ranks across the islands: a ProcessGroup, a one-dimensional DeviceMesh, an mpi4py

@@ -480,6 +480,9 @@ def split(
         >>> x, y = torch.randn(32, 8), torch.randint(2, (32,))
         >>> model = split(module, x, stages=2)
         >>> loss = model.backward(x, y, nn.functional.cross_entropy)
+
+        For parties of two ranks each, take ``world = hpc_fl.comm.runtime.start()``, and pass
+        ``party=world.split(world.rank // 2)`` and ``peers=world.split(world.rank % 2)``.
     """
     if target_dim is not None and (type(target_dim) is not int or target_dim < 0):
         raise ModelError(f"target_dim: got {target_dim!r}, expected a dimension from 0, or None")

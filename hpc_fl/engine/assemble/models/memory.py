@@ -77,6 +77,10 @@ class Peak:
 class MemoryPlan:
     """The memory that a configuration needs on its busiest ranks.
 
+    The plan assumes the ``loop`` executor. It omits the CUDA context, the buffers of NCCL and MPI, operators'
+    workspaces, a data loader's workers, LBFGS's history, the temporaries of a user's strategy, and the
+    samples of parties that move. With both ``local`` and ``evaluate``, it omits the activations too.
+
     Args:
         config: The run's configuration.
         ranks: The number of ranks of the run; by default the fewest possible.
