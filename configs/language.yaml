@@ -24,7 +24,7 @@ training:
   executor: loop
 
 # On a smaller decoder, lr: 1 and momentum: 0.8, with half the AdamW lr and betas: [0.5, 0.99], reached a lower loss
-# than these defaults. See "Tuning DiLoCo" in docs/federated/language.md.
+# than these defaults. See "Tuning" in docs/communicate/diloco.md.
 strategy: {name: diloco, weighting: tokens}
 
 evaluate: {every: 5, parties: false}

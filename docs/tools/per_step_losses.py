@@ -1,4 +1,4 @@
-"""Prints the losses behind docs/algorithms/per-step.md: `python docs/tools/per_step_losses.py`.
+"""Prints the losses behind benchmarks/reports/per-step.md: `python docs/tools/per_step_losses.py`.
 
 It compares the per-step optimisers on the digits. The four ranks are threads of this process.
 """

@@ -32,6 +32,7 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
     Attributes:
         momentum: The weight beta of the momentum buffer in local steps.
         decay: The decay mu of the momentum buffer per round. The paper sets it equal to beta.
+            With 1-bit, training stalls at 0.
     """
 
     needs_exact_mean = False

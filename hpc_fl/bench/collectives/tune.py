@@ -23,7 +23,7 @@ from hpc_fl.core.telemetry.units import plain_table, wide_terminal
 from hpc_fl.engine import assemble
 from hpc_fl.errors import ConfigError
 
-_ADVICE: Final = "All but identity change the optimisation: see docs/algorithms/codecs.md, error-feedback.md"
+_ADVICE: Final = "All but identity change the optimisation: see docs/communicate/compression.md"
 
 
 def tune(settings: Sequence[str], ranks: int | None) -> int:
