@@ -1,5 +1,5 @@
 # Reddi et al. 2021, Adaptive federated optimization: CIFAR-100 with FedAvg.
-# Data and differences from the paper: docs/federated/standard-jobs.md
+# Data and differences from the paper: docs/train/standard-jobs.md
 #
 #   hpc-fl train configs/papers/cifar100_reddi.yaml data.root=FOLDER
 name: cifar100_reddi

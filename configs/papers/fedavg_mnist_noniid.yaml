@@ -1,5 +1,5 @@
 # McMahan et al. 2017, Table 1: MNIST 2NN, two labels per party, C = 0.1, E = 1, B = 10.
-# Results: docs/federated/papers.md
+# Results: benchmarks/reports/papers.md
 #
 # The paper tunes the learning rate for each cell. This recipe uses 0.1, torch's default initialisation and pixels in
 # [0, 1], and counts to the first round at 97% without interpolation.

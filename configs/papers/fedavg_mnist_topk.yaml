@@ -1,5 +1,5 @@
 # McMahan et al. 2017, Table 1: MNIST 2NN, IID, with each update cut to its largest 7.5%, C = 0.1, E = 1, B = 10.
-# Results: docs/federated/papers.md
+# Results: benchmarks/reports/papers.md
 #
 # This variant of fedavg_mnist.yaml is not in the paper. A party keeps what it has not sent until it is drawn again.
 #

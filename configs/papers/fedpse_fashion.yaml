@@ -1,5 +1,5 @@
 # Personalised top-k, after Zheng et al. 2023 (FedPSE), on Fashion-MNIST with Dirichlet 0.1. Each party is scored
-# on its own held-out samples. Results: docs/federated/papers.md
+# on its own held-out samples. Results: benchmarks/reports/papers.md
 #
 # The model, the partition and the training are not from the paper, so no published figure applies. A party takes back
 # exactly the elements that it sent, which the paper may choose differently.

@@ -1,5 +1,5 @@
 # Ogier du Terrail et al. 2022 (FLamby): heart disease in four hospitals. Run it from the checkout.
-# Results: docs/federated/papers.md
+# Results: benchmarks/reports/papers.md
 #
 # The data are the four processed.*.data files of https://archive.ics.uci.edu/dataset/45, and the measure is the mean
 # of party_accuracy. The split and the initial weights are FLamby's, but the order of the batches is not. The

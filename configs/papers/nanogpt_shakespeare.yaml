@@ -1,5 +1,5 @@
 # nanoGPT's recipe for a CPU: 2,000 steps of a character model. One party makes it ordinary training.
-# Results: docs/federated/papers.md
+# Results: benchmarks/reports/papers.md
 #
 # The source is config/train_shakespeare_char.py, on tiny Shakespeare. This decoder has biases and a vocabulary of all
 # bytes, where nanoGPT's has none and 65 characters. It is evaluated on the whole last tenth of the text instead of 20

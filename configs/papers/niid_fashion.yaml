@@ -1,5 +1,5 @@
 # Li et al. 2022 (NIID-Bench), as rerun by Flower's baselines: Fashion-MNIST, Dirichlet 0.5.
-# Results: docs/federated/papers.md
+# Results: benchmarks/reports/papers.md
 #
 # The data are at https://github.com/zalandoresearch/fashion-mnist. The partition is another random draw, and a party
 # below 10 samples is topped up, where the source draws again. SCAFFOLD is hpc_fl's implementation, with the same

@@ -1,5 +1,5 @@
 # Reddi et al. 2021, Adaptive federated optimization: Shakespeare by role with FedAvg.
-# Data and differences from the paper: docs/federated/standard-jobs.md
+# Data and differences from the paper: docs/train/standard-jobs.md
 #
 #   hpc-fl train configs/papers/shakespeare_reddi.yaml data.root=FOLDER
 name: shakespeare_reddi

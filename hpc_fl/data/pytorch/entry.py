@@ -35,6 +35,7 @@ def from_torch(
     own functions and ``training.batches: loader``, a batch may have any form.
 
     Parties are numbered in the sorted order of their keys, and weighted as ``strategy.weighting`` says.
+    If the groups are numbers, a number in the weights or in ``export --party`` is read as an id first.
     A party's function must always return the same samples, and all ranks must split the data alike.
 
     A resumed run notices other party names, sizes and labels, but compares the inputs of only four samples,

@@ -141,6 +141,9 @@ class Callback:
     def before_round(self, round_: int) -> None:
         """Run at the start of a round, before its cohort is drawn.
 
+        This hook may freeze or unfreeze a layer that was built trainable. Neither a server optimiser nor a
+        codec moves a frozen layer. Parties that train in the background follow up to two rounds later.
+
         Args:
             round_: The round's number, from 0.
         """

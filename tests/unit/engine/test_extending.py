@@ -1,4 +1,4 @@
-"""The examples of docs/federated/extending.md work as the page says, with public names only."""
+"""The examples of docs/train/extending.md work as the page says, with public names only."""
 
 import importlib
 import re
@@ -24,7 +24,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
 from hpc_fl.errors import ConfigError, NotFiniteError, WireError
 
-PAGE: Final = (Path(__file__).resolve().parents[3] / "docs" / "federated" / "extending.md").read_text()
+PAGE: Final = (Path(__file__).resolve().parents[3] / "docs" / "train" / "extending.md").read_text()
 *MODULE, SCRIPT = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 STRATEGY, CODEC, TOPOLOGY = map(
     yaml.safe_load, re.findall(r"^```yaml\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
