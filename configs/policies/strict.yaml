@@ -1,4 +1,4 @@
-# A site's policy: hpc-fl site --policy policy.yaml. docs/sites/policy.md explains every key.
+# A site's policy: hpc-fl site --policy policy.yaml. docs/privacy/policy.md explains every key.
 require_secure_aggregation: true
 require_full_cohort: true        # no sampled cohorts, deadlines or absent sites
 min_sites: 3

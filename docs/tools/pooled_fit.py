@@ -1,4 +1,4 @@
-"""Compare the recipe of docs/sites/pooled-fit.md, and FedAvg, with scikit-learn's fit of the pooled rows.
+"""Compare the recipe of docs/privacy/sites.md, and FedAvg, with scikit-learn's fit of the pooled rows.
 
     python docs/tools/pooled_fit.py FOLDER
 
@@ -27,7 +27,7 @@ from hpc_fl.engine.rundir import RunDir
 from hpc_fl.sites.export.coefficients import write_coefficients
 from hpc_fl.sites.policy import Policy
 
-PAGE: Final = Path(__file__).parents[1] / "sites" / "pooled-fit.md"
+PAGE: Final = Path(__file__).parents[1] / "privacy" / "sites.md"
 FEDAVG: Final = {"rounds": 50, "strategy": "fedavg", "training": {}}
 """The changes that turn the recipe into the default strategy."""
 _COLUMNS: Final = (
@@ -90,7 +90,7 @@ def _complete_rows(path: Path) -> NDArray[Any]:
 
 
 def main(data: Path) -> None:
-    """Print the table of the page."""
+    """Print the figures of benchmarks/reports/sites.md."""
     tables = [_complete_rows(path) for path in sorted(data.glob("processed.*.data"))]
     fits = {"scikit-learn": pooled(tables)}
     for name, tree in (("the recipe", recipe()), ("FedAvg", recipe() | FEDAVG)):

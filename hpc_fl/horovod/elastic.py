@@ -183,6 +183,9 @@ class ObjectState:
 
     Each keyword argument becomes an attribute. Objects with a ``state_dict`` are saved through it, and the
     others, which may refer to them, are deep-copied. Gradients that are being accumulated are saved too.
+
+    An attribute that begins as None is restored as a deep copy, so always read it from the state. Only
+    ``model`` and ``optimizer`` are restored in place even then.
     """
 
     def __init__(self, **objects: Any) -> None:

@@ -23,7 +23,7 @@ from hpc_fl.sites.report.audit_summary import lines
 LIMIT = 300.0
 SITES = {"mayo": 60, "charite": 40, "hug": 50}
 """Patients of each site, in the order of hosts and ranks."""
-GUIDE = Path(__file__).parents[2] / "docs" / "sites" / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "privacy" / "sites.md"
 PORTS = next(line for line in GUIDE.read_text().splitlines() if line.startswith("--prtemca oob")).split()
 TUNNELS = "10.88.0.0/24"
 NOBODY_IN = """table inet site {
@@ -52,7 +52,7 @@ def open_site(folder: Path, site: str, number: int) -> None:
 
 @contextmanager
 def tunnels(lab: NetLab, folder: Path) -> Iterator[None]:
-    """WireGuard between all sites, as docs/sites/README.md has it: 10.88.0.1 and so on."""
+    """WireGuard between all sites, as docs/privacy/sites.md has it: 10.88.0.1 and so on."""
     keys = {host: X25519PrivateKey.generate() for host in range(1, len(SITES) + 1)}
     public = {host: b64encode(key.public_key().public_bytes_raw()).decode() for host, key in keys.items()}
     running = []

@@ -31,7 +31,7 @@ __all__ = ["from_edges", "from_file", "from_matrix", "from_networkx"]
 _NAME_ATTRIBUTES: Final = ("label", "name", "Label", "Name")
 _GML_WORDS: Final = re.compile(r'"[^"]*"|#.*|\b(?P<graph>graph\s*\[)|\b(?P<key>key)\b')
 _MOST_BYTES: Final = 6_000_000
-"""The limit of a graph file, which holds about half a million edges. docs/sites/limits.md states it."""
+"""The limit of a graph file, about half a million edges. docs/reference/limits.md states it."""
 _ENTRY_BYTES: Final = 32
 """A matrix may be larger, up to this many bytes for each entry."""
 _PEAK_PER_BYTE: Final = 40

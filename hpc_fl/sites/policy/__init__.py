@@ -1,6 +1,6 @@
 """A site's control over a run that another rank configures: its own settings, and its policy.
 
-``docs/sites/policy.md`` is the manual. This package does not import torch until a run is agreed.
+``docs/privacy/policy.md`` is the manual. This package does not import torch until a run is agreed.
 """
 
 from hpc_fl.sites.policy.schema import Policy, load_policy

@@ -1,6 +1,6 @@
 """Limits on the size of a table, which are checked before the memory is allocated.
 
-docs/sites/limits.md states them for users.
+docs/reference/limits.md states them for users.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The recipe of docs/sites/pooled-fit.md gives scikit-learn's coefficients of the pooled rows."""
+"""The recipe of docs/privacy/sites.md gives scikit-learn's coefficients of the pooled rows."""
 
 import runpy
 from pathlib import Path

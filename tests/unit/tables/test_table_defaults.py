@@ -202,7 +202,7 @@ def test_a_scaled_regression_keeps_its_targets_shape_and_predicts_as_documented(
     result = hpc_fl.train(config, local=local, run_dir=tmp_path / "run")
 
     rows = torch.tensor([[2.0], [4.0]])
-    manual = (Path(hpc_fl.__file__).parents[1] / "docs/sites/tables.md").read_text()
+    manual = (Path(hpc_fl.__file__).parents[1] / "docs/privacy/tables.md").read_text()
     names = {"json": json, "torch": torch, "result": result, "rows": rows}
     exec(manual.split("```python")[1].split("```")[0], names)
     assert names["predictions"].flatten().tolist() == pytest.approx([12, 22], abs=0.01)

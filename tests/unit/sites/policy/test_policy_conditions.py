@@ -48,7 +48,7 @@ def test_paths_in_a_policy_start_at_its_folder(tmp_path: Path) -> None:
 
 def test_the_guide_starts_from_the_strict_policy_which_allows_the_usual_run() -> None:
     path = ROOT / "configs" / "policies" / "strict.yaml"
-    page = (ROOT / "docs" / "sites" / "policy.md").read_text()
+    page = (ROOT / "docs" / "privacy" / "policy.md").read_text()
     assert path.read_text().partition("\n")[2] in page
     assert all(f"| `{key}` |" in page for key in Policy.model_fields)
     assert refused(at_site(study({"prepare": "auto"}, **SECURE), policy=load_policy(path))) == []
