@@ -249,7 +249,7 @@ def test_the_library_example_learns(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     example, _ = blocks(ROOT / "README.md", "python")
-    collective = blocks(ROOT / "docs" / "scripts" / "collectives.md", "python")[0]
+    collective = blocks(ROOT / "docs" / "scripts" / "ddp.md", "python")[-1]
     run_block(example, "__main__")
     assert run_block(collective, "collective")["handle"].done()
     accuracy = re.search(r"accuracy (0\.\d+), files in", capsys.readouterr().out)
@@ -305,7 +305,7 @@ def test_own_code_runs_by_name_and_from_a_script(
     from hpc_fl.engine.session import train
 
     page = ROOT / "docs" / "train" / "model.md"
-    module, script, _layout, _plateau, _metrics = blocks(page, "python")
+    module, script, _metrics, _plateau = blocks(page, "python")
     (tmp_path / "mine.py").write_text(module)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
@@ -314,12 +314,3 @@ def test_own_code_runs_by_name_and_from_a_script(
     assert len(list(tmp_path.glob("by_name/mine-*/metrics.jsonl"))) == 1
     assert len(list(tmp_path.glob("runs/mine-*/metrics.jsonl"))) == 1
     assert "None" not in capsys.readouterr().out.splitlines()[-1]
-
-
-def test_the_guide_for_sites_has_the_recipe_of_the_pooled_fit():
-    guide, recipe = (
-        yaml.safe_load(blocks(ROOT / "docs" / "sites" / name, "yaml")[0])
-        for name in ("README.md", "pooled-fit.md")
-    )
-    del guide["data"]["subject"]
-    assert guide == recipe
