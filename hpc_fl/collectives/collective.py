@@ -163,6 +163,9 @@ class Reduction(ABC):
 
     The result is bitwise identical on all ranks. With error feedback, the object holds the residual between
     calls. Every rank must make the same calls in the same order.
+
+    If the ranks differ in the buffer's size or dtype, the codec or the call's number, all raise
+    ``TransportError``. A rank whose buffer is not finite is excluded, and keeps its residual.
     """
 
     name: str

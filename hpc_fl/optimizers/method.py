@@ -1,4 +1,9 @@
-"""The choice of a gradient compression method from the share of the bytes that may be sent."""
+"""The choice of a gradient compression method from the share of the bytes that may be sent.
+
+Under the sparse codec, the residual decays, and the smallest tensors, such as biases, are sent whole as bf16.
+Below a ratio of 1/15, the residuals also shrink whenever the compressed mean has a larger norm than the
+ranks' own gradients have on average, because one spike could outweigh many later gradients.
+"""
 
 import json
 from collections.abc import Iterator, Sequence

@@ -2,6 +2,9 @@
 
 Pillutla, Kakade, Harchaoui: Robust Aggregation for Federated Learning, IEEE TSP 2022, by the algorithm of
 Weiszfeld: z <- sum x_i / |x_i - z| / sum 1 / |x_i - z|.
+
+If a share a < 1/2 of the parties attacks, the result is off by at most 2 (1 - a) / (1 - 2a) times the honest
+updates' distance from their mean.
 """
 
 from __future__ import annotations

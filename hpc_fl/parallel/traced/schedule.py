@@ -14,6 +14,10 @@ The lists come from simulating a step with these task lengths. An idle device pr
 is too far ahead of its backward passes. Next it prefers input gradients, which the previous stage waits for,
 and last weight gradients, which no stage waits for.
 
+Let F and B be the times of a forward and a backward pass, and W the part of B for the weight gradients. A
+device idles for (S - 1)(F + B) under fill_drain and 1f1b, and for (S - 1)(F + B - 2W) under zero_bubble.
+With k stages on each device, the idle time is divided by k.
+
 Huang et al., GPipe, NeurIPS 2019 (fill_drain). Narayanan et al., PipeDream, SOSP 2019 (1f1b), and Efficient
 large-scale language model training on GPU clusters, SC 2021 (interleaved). Qi et al., Zero bubble pipeline
 parallelism, ICLR 2024 (zero_bubble: their ZB-H1).
