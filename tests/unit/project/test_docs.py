@@ -221,7 +221,7 @@ def test_the_readmes_line_for_each_interface_fits_its_signature():
 
 def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
     stops = re.findall(
-        r"^\d\. `([\w.]+)` in \[.*?\]\(\.\./(.*?)\)",
+        r"^\d\. `([\w.]+)` in \[.*?\]\(\.\./\.\./(.*?)\)",
         (ROOT / "docs/development/architecture.md").read_text(),
         re.MULTILINE,
     )
