@@ -1,47 +1,49 @@
 """Generate the documentation's tables of configuration keys and of codecs.
 
-A table stands between ``<!-- keys: SECTION -->`` and ``<!-- end -->``. Key, type and default are written from
-the pydantic models; the last column, the meaning, is written by people and kept. So is the last column of the
-tables of codecs, which stand between ``<!-- codecs: FACT, FACT -->`` and ``<!-- end -->``. The table
-after ``<!-- accept -->`` is written from ``ACCEPTABLE``.
+A table of keys stands between ``<!-- keys: SECTION -->`` and ``<!-- end -->``, and is written from the
+pydantic models. A key's meaning is the docstring below its field, and a component's meaning is its class's
+docstring. The table after ``<!-- accept -->`` is written from ``ACCEPTABLE``. A table of codecs stands after
+``<!-- codecs: FACT, FACT -->``. Its last column is written by hand, and is kept.
 
-    python docs/tools/config_table.py            says what is missing or wrong (exit code 1)
-    python docs/tools/config_table.py --write    rewrites the tables; new keys get an empty meaning
+    python docs/tools/config_table.py            says what is missing or out of date (exit code 1)
+    python docs/tools/config_table.py --write    rewrites the tables
 """
 
 from __future__ import annotations
 
+import ast
 import dataclasses
+import inspect
 import json
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 
 from pydantic import BaseModel, Tag
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from hpc_fl.compression import limits
 from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.specs import SPECS, RotatedOneBitSpec, Spec
 from hpc_fl.config import Config
 from hpc_fl.config.accept import ACCEPTABLE
-from hpc_fl.config.codecs import SECTIONS
-from hpc_fl.config.options import keys
-from hpc_fl.config.section import Custom, FunctionName, Named
+from hpc_fl.config.codecs import SECTIONS, WarmUp
+from hpc_fl.config.section import FunctionName, Named
+from hpc_fl.config.strategies import StrategySection
 
 DOCS: Final = Path(__file__).parents[1]
 PAGE: Final = DOCS / "reference" / "configuration.md"
-PAGES: Final = (PAGE, DOCS / "federated" / "compression.md", DOCS / "algorithms" / "codecs.md")
+PAGES: Final = (PAGE, DOCS / "communicate" / "compression.md", DOCS / "algorithms" / "codecs.md")
 
-Rows = dict[str, tuple[str, str]]
-"""Type and default of each key."""
-Meanings = dict[str, dict[str, str]]
 OWN: Final = "your own function"
 
-_BLOCK: Final = re.compile(r"<!-- keys: (\S+) -->\n(.*?)<!-- end -->", re.DOTALL)
+_BLOCK: Final = re.compile(r"<!-- keys: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 _CODECS: Final = re.compile(r"<!-- codecs: ([^\n]+) -->\n(.*?)<!-- end -->", re.DOTALL)
 _ACCEPT: Final = re.compile(r"<!-- accept -->\n.*?<!-- end -->", re.DOTALL)
 _NAMES: Final[dict[Any, str]] = {
@@ -53,15 +55,23 @@ _NAMES: Final[dict[Any, str]] = {
     Path: "path",
 }
 _BOUNDS: Final = (("ge", ">="), ("gt", ">"), ("lt", "<"), ("le", "<="))
-_ONE_MEANING: Final = (
-    keys("data", "verify")
-    | keys("strategy", "weighting lr staleness tau beta1 beta2")
-    | keys("exchange.aggregator", "bucket attackers")
-    | keys("exchange.codec", "k schedule personal")
-    | keys("exchange.topology", "rows degree")
-    | keys("pace", "push pull")
-)
-"""Keys that mean the same in every component, and so need one row. Equal types do not prove that."""
+_CODEC_SPECS: Final = {SECTIONS[name]: spec for name, spec in SPECS.items()} | {WarmUp: limits.WarmUp}
+"""The dataclass from whose fields each section of a codec is generated."""
+
+
+class Row(NamedTuple):
+    """The cells of a key."""
+
+    type: str
+    default: str
+    meaning: str
+
+
+class Member(NamedTuple):
+    """A component of a section, or a section that has no choice."""
+
+    paragraphs: list[str]
+    rows: dict[str, Row]
 
 
 def sections() -> Iterator[tuple[str, str, type[BaseModel]]]:
@@ -74,17 +84,13 @@ def sections() -> Iterator[tuple[str, str, type[BaseModel]]]:
 
 
 def _inner(
-    prefix: str, model: type[BaseModel], seen: set[tuple[str, type[BaseModel]]]
+    prefix: str, model: type[BaseModel], seen: set[type[BaseModel]]
 ) -> Iterator[tuple[str, str, type[BaseModel]]]:
     for key, field in model.model_fields.items():
         path = f"{prefix}{key}"
-        members = dict(_members(field.annotation))
-        if members and all(("", member) in seen for member in members.values() if member is not Custom):
-            continue  # a choice that another key has, too: its table is there
-        for tag, member in members.items():
-            found = path if member is Custom else "", member
-            if found not in seen:
-                seen.add(found)
+        for tag, member in _members(field.annotation):
+            if member not in seen:
+                seen.add(member)
                 yield (f"{path}/{tag}" if tag else path), f"{path}.", member
                 yield from _inner(f"{path}.", member, seen)
 
@@ -100,13 +106,45 @@ def _members(annotation: Any) -> Iterator[tuple[str, type[BaseModel]]]:
             yield from _members(part)
 
 
-def rows(title: str, prefix: str, model: type[BaseModel]) -> Rows:
+def rows(title: str, prefix: str, model: type[BaseModel]) -> dict[str, Row]:
     """The keys of one section, or of one member of it, whose ``name`` is not a key of its own."""
     return {
-        f"{prefix}{key}": (_type_of(field), _default_in(model, key))
+        f"{prefix}{key}": Row(_type_of(field), _default_in(model, key), _meaning(model, key))
         for key, field in model.model_fields.items()
         if not ("/" in title and key == "name" and "custom" not in title)
     }
+
+
+def _meaning(model: type[BaseModel], key: str) -> str:
+    """Return the docstring of a key's field, or that of the field which it overrides, or ""."""
+    spec = model.spec if issubclass(model, StrategySection) else _CODEC_SPECS.get(model, object)
+    for owner in (*spec.__mro__, *model.__mro__):
+        if text := _field_docstrings(owner.__module__).get((owner.__name__, key)):
+            return " ".join(_paragraphs(text))
+    # A key that create_model adds has no line in the source.
+    description = model.model_fields[key].description if model in _CODEC_SPECS else None
+    return description or ""
+
+
+@cache
+def _field_docstrings(module: str) -> dict[tuple[str, str], str]:
+    """Return the docstrings below the fields of a module's classes, by class and field."""
+    if not module.startswith("hpc_fl."):
+        return {}
+    docstrings = {}
+    for definition in ast.parse(inspect.getsource(sys.modules[module])).body:
+        if isinstance(definition, ast.ClassDef):
+            for statements in pairwise(definition.body):
+                match statements:
+                    case ast.AnnAssign(ast.Name(field)), ast.Expr(ast.Constant(str(text))):
+                        docstrings[definition.name, field] = text
+    return docstrings
+
+
+def _paragraphs(docstring: str | None) -> list[str]:
+    """Return a docstring's paragraphs as Markdown, each on one line."""
+    paragraphs = inspect.cleandoc(docstring or "").replace("``", "`").split("\n\n")
+    return [" ".join(paragraph.split()) for paragraph in paragraphs]
 
 
 def _type_of(field: FieldInfo) -> str:
@@ -213,70 +251,68 @@ def _of_codecs(match: re.Match[str]) -> str:
     for name, kind in kinds.items():
         known = {option.name for option in dataclasses.fields(kind)}
         codecs[name] = kind(**{key: value for key, value in _OPTIONS.items() if key in known})
-    if "gossip" in facts:  # With its rounding, qsgd has other defaults.
-        options = spelled_out()
-        codecs[f"`{FOUR_BITS}`"] = SPECS[options.pop("name")](**options)
+    options = spelled_out()  # With its rounding, qsgd is biased, and has other scales and defaults.
+    codecs[f"`{FOUR_BITS}`"] = SPECS[options.pop("name")](**options)
     for name, codec in codecs.items():
         cells = [name, *(_FACTS[fact](codec) for fact in facts), last.get(name, "")]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join((f"<!-- codecs: {match[1]} -->", *rows, "<!-- end -->"))
 
 
-def _rows(options: Rows, meanings: Mapping[str, str]) -> list[str]:
-    return [
-        f"| `{key}` | {kind} | {default} | {meanings.get(key, '')} |"
-        for key, (kind, default) in options.items()
-    ]
+def _line(*cells: str) -> str:
+    *others, meaning = cells
+    escaped = meaning.replace("|", "\\|")
+    return f"| {' | '.join(others)} | {escaped} |"
 
 
-def _table(title: str, members: Mapping[str, Rows], old: Meanings) -> str:
-    """The table of a section. Where the section is a choice, keys that all members have come first; then each
-    member has a row of its own, and its other keys below it. A key of ``_ONE_MEANING`` is only named in the
-    member's row, if its last row above has the same type and default.
+def _table(title: str, members: Mapping[str, Member]) -> str:
+    """Return the table of a section.
+
+    Where the section is a choice, the keys that all members have come first. Each member then has a row of
+    its own, and its other keys below it. A key that equals its last row above is only named.
     """
-    chosen = {member: options for member, options in members.items() if member}
     first = next(iter(members.values()))
-    shared = {key for key in first if all(first[key] == options.get(key) for options in members.values())}
-    shared = shared if len(chosen) != 1 else set()
-    lines = _rows({key: value for key, value in first.items() if key in shared}, old.get("", {}))
-    above: Rows = {}
-    for member, options in chosen.items():
-        meanings = old.get(member, {})
-        own = {key: value for key, value in options.items() if key not in shared}
-        repeated = [key for key in own if key in _ONE_MEANING and above.get(key) == own[key]]
+    shared = {
+        key: row
+        for key, row in first.rows.items()
+        if all(member.rows.get(key) == row for member in members.values())
+    }
+    lines = ["| key | type | default | meaning |", "|---|---|---|---|"]
+    lines += [_line(f"`{key}`", *row) for key, row in shared.items()]
+    if "" in members:
+        # What follows the summary of a section's docstring stands above its table. Config's is about Python.
+        notes = [] if title == "run" else first.paragraphs[1:]
+        return "\n\n".join([*notes, "\n".join(lines)])
+
+    above: dict[str, Row] = {}
+    for name, member in members.items():
+        rows = {key: row for key, row in member.rows.items() if key not in shared}
+        repeated = [key for key, row in rows.items() if above.get(key) == row]
         names = ", ".join(f"`{key.rpartition('.')[2]}`" for key in repeated)
-        takes = f" also takes {names}" if repeated else ""
-        lines.append(f"| **{member}** |{takes} | | {meanings.get('', '')} |")
-        lines += _rows({key: value for key, value in own.items() if key not in repeated}, meanings)
-        above |= own
-    return "\n".join(
-        (
-            f"<!-- keys: {title} -->",
-            "| key | type | default | meaning |",
-            "|---|---|---|---|",
-            *lines,
-            "<!-- end -->",
-        )
-    )
+        lines.append(_line(f"**{name}**", names and f"also takes {names}", "", " ".join(member.paragraphs)))
+        lines += [_line(f"`{key}`", *row) for key, row in rows.items() if key not in repeated]
+        above |= rows
+    return "\n".join(lines)
 
 
-def tables() -> dict[str, dict[str, Rows]]:
-    """The rows of each member of each section; one without a choice has a single member."""
-    found: dict[str, dict[str, Rows]] = {}
+def tables() -> dict[str, dict[str, Member]]:
+    """The members of each section by name. A section without a choice has a single member, named ""."""
+    found: dict[str, dict[str, Member]] = {}
     for title, prefix, model in sections():
-        section, _, member = title.partition("/")
-        found.setdefault(section, {})[member.replace("custom", OWN)] = rows(title, prefix, model)
+        section, _, name = title.partition("/")
+        member = Member(_paragraphs(model.__doc__), rows(title, prefix, model))
+        found.setdefault(section, {})[name.replace("custom", OWN)] = member
     return found
 
 
 def render(page: str) -> str:
-    """The page with every table rewritten from the models, meanings kept."""
+    """Return the page with every table rewritten."""
     known = tables()
 
     def rewritten(match: re.Match[str]) -> str:
         if match[1] not in known:
             raise SystemExit(f"{PAGE}: no section {match[1]!r}; there are {', '.join(known)}")
-        return _table(match[1], known[match[1]], _meanings(match[2]))
+        return f"<!-- keys: {match[1]} -->\n{_table(match[1], known[match[1]])}\n<!-- end -->"
 
     entries = "".join(f"| `{entry}` | {meaning} |\n" for entry, meaning in ACCEPTABLE.items())
     page = _ACCEPT.sub(
@@ -285,33 +321,20 @@ def render(page: str) -> str:
     return _CODECS.sub(_of_codecs, _BLOCK.sub(rewritten, page))
 
 
-def _meanings(block: str) -> Meanings:
-    """The last column by key, within the member that the key stands below; the member's own has no key."""
-    found: Meanings = {"": {}}
-    member = ""
-    for line in block.splitlines():
-        cells = [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
-        if len(cells) == 4 and cells[0].startswith("**"):
-            member = cells[0].strip("*")
-            found[member] = {"": cells[3]}
-        elif len(cells) == 4 and cells[0].startswith("`"):
-            found[member][cells[0].strip("`")] = cells[3]
-    return found
-
-
 def problems(page: str) -> list[str]:
-    """Return one line for each difference between the page and the configuration's models."""
-    present = {match[1]: match[2] for match in _BLOCK.finditer(page)}
-    wrong = [f"section {title} has no table" for title in tables() if title not in present]
-    wrong += [
-        f"{title}: {member} {key} has no meaning"
-        for title, block in present.items()
-        for member, meanings in _meanings(block).items()
-        for key, meaning in meanings.items()
-        if not meaning
-    ]
-    if not wrong and render(page) != page:
-        wrong.append("a type or a default differs from the code")
+    """Return a line for each missing meaning, and for each difference between the page and the models."""
+    present = _BLOCK.findall(page)
+    wrong = []
+    for title, members in tables().items():
+        if title not in present:
+            wrong.append(f"section {title} has no table")
+        for name, member in members.items():
+            if name and not member.paragraphs[0]:
+                wrong.append(f"{title}: {name} has no meaning; give its class a docstring")
+            missing = [key for key, row in member.rows.items() if not row.meaning]
+            wrong += [f"{key} has no meaning; write a docstring below its field" for key in missing]
+    if render(page) != page:
+        wrong.append("a table differs from the code; run python docs/tools/config_table.py --write")
     return wrong
 
 

@@ -60,7 +60,9 @@ class WarmUp(ValidatedOptions):
     """
 
     rounds: Count = 4
+    """Number of rounds in which the ratio falls exponentially to ``ratio``."""
     start: Share = 0.25
+    """Ratio of the first round."""
 
     name: ClassVar[str] = "warm-up"
 

@@ -141,7 +141,7 @@ class Spec(ValidatedOptions):
 
 
 class IdentitySpec(Spec):
-    """Uncompressed float32."""
+    """No compression: float32."""
 
     name = "identity"
     made_by = "floats:Identity"
@@ -155,7 +155,10 @@ class IdentitySpec(Spec):
 
 
 class Fp16Spec(Spec):
-    """IEEE half precision, 2 bytes per element."""
+    """Half precision, 2 bytes per element.
+
+    Magnitudes below 6e-8 underflow, and those above 65504 saturate.
+    """
 
     name = "fp16"
     made_by = "floats:FP16"
@@ -169,7 +172,7 @@ class Fp16Spec(Spec):
 
 
 class Bf16Spec(Spec):
-    """bfloat16, 2 bytes per element."""
+    """bfloat16: 2 bytes per element, the range of float32 with 8 significant bits."""
 
     name = "bf16"
     made_by = "floats:BF16"
@@ -186,7 +189,12 @@ class SparsitySpec(Spec):
     """The options of a sparsifier that sends either a ``ratio`` of the elements or ``k`` of them."""
 
     ratio: Share | None = None
+    """Fraction of the elements that is sent.
+
+    A configuration without ``k`` takes 0.01, or 0.05 for ``topk`` under gossip.
+    """
     k: NonNegativeInt | None = None
+    """Number of elements, instead of a ratio."""
 
     selects = lossy = True
     gossip_ratio: ClassVar[float] = USUAL_RATIO
@@ -221,13 +229,12 @@ class SparsitySpec(Spec):
 
 @dataclass(frozen=True)
 class TopKSpec(SparsitySpec):
-    """Top-k sparsification: sends the largest elements by magnitude, a fraction ``ratio`` or ``k`` of them.
-
-    With ``segments`` the ratio applies to each of the model's tensors separately.
-    """
+    """Top-k sparsification: the elements of largest magnitude, as float32."""
 
     segments: Segments | None = None
+    """Select from each tensor of the model separately (layer-wise top-k)."""
     schedule: WarmUp | None = None
+    """Deep Gradient Compression's warm-up: a larger ratio in the first rounds. ``{}`` takes its defaults."""
 
     name = "topk"
     made_by = "sparse:TopK"
@@ -240,12 +247,10 @@ class TopKSpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class RandomKSpec(SparsitySpec):
-    """Random-k sparsification: all parties of a round send the same random elements, without indices.
-
-    With ``unbiased`` the values are scaled by n/k, and error feedback is not used.
-    """
+    """Random-k sparsification. All parties of a round select the same elements, so no indices are sent."""
 
     unbiased: bool = False
+    """Scale the elements by n/k, which makes the mean unbiased. Excludes error feedback."""
 
     name = "randomk"
     made_by = "randomk:RandomK"
@@ -271,9 +276,10 @@ class RandomKSpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class ThresholdSpec(Spec):
-    """Threshold sparsification: sends the elements whose magnitude exceeds ``eps``."""
+    """Threshold sparsification: the elements whose magnitude exceeds a constant."""
 
     eps: NotNegative
+    """The threshold."""
 
     name = "threshold"
     made_by = "sparse:Threshold"
@@ -289,13 +295,16 @@ class ThresholdSpec(Spec):
 
 @dataclass(frozen=True)
 class OneBitSpec(Spec):
-    """1-bit compression: sends each element's sign, and the mean magnitude as a scale.
-
-    There is one scale for the whole update, for each tensor (``segments``), or for each ``block`` elements.
-    """
+    """1-bit quantisation: each element's sign, times the mean magnitude."""
 
     segments: Segments | None = None
+    """Use one scale for each tensor of the model."""
     block: Annotated[int, Field(ge=1, lt=2**31)] | None = None
+    """Use one scale for each block of this many elements.
+
+    ``auto``, the default of ``exchange.codec`` without ``segments``, takes rotated blocks of 256, or plain
+    ones of 64 under gossip, pruning and robust aggregators. An explicit null means one scale.
+    """
 
     name = "onebit"
     made_by = "signs:OneBit"
@@ -327,9 +336,10 @@ class RotatedOneBitSpec(Spec):
 
 @dataclass(frozen=True)
 class SignSgdSpec(Spec):
-    """signSGD: sends each element's sign, which decodes to plus or minus ``scale``."""
+    """signSGD: each element's sign, times a constant."""
 
     scale: Positive = 1.0
+    """The constant: how far an element moves in a round where all parties agree (times ``strategy.lr``)."""
 
     name = "signsgd"
     made_by = "signs:SignSGD"
@@ -343,17 +353,23 @@ class SignSgdSpec(Spec):
 
 @dataclass(frozen=True)
 class QsgdSpec(Spec):
-    """Quantisation to ``width`` bits per element, with one scale per ``block``.
-
-    Stochastic ``rounding`` is unbiased. Rounding to the nearest level is more accurate, but needs error
-    feedback. Its blocks are fixed: 64 elements, or 256 rotated ones with 2 bits. Adaptive rounding, to 4 or 8
-    bits, also rounds to the nearest level, but spaces the levels geometrically if a block's magnitudes differ
-    widely.
-    """
+    """Quantisation to a few bits per element."""
 
     width: Annotated[int, Field(ge=2, le=8)] = 4
+    """Bits per element."""
     block: Annotated[int, Field(ge=8, lt=2**31, multiple_of=8)] = 512
+    """Elements that share a scale, a multiple of 8.
+
+    Nearest and adaptive rounding have fixed blocks, which replace the default: 64 elements, or 256 rotated
+    ones with 2 bits.
+    """
     rounding: Literal["stochastic", "nearest", "adaptive"] = field(default="stochastic", kw_only=True)
+    """``stochastic`` is unbiased (QSGD).
+
+    ``nearest`` is more accurate, and uses error feedback. ``adaptive``, for 4 or 8 bits, also rounds to the
+    nearest level, but spaces the levels geometrically if a block's magnitudes differ widely. It therefore
+    sends small elements beside large ones.
+    """
 
     name = "qsgd"
     made_by = "qsgd:QSGD"
@@ -390,7 +406,10 @@ class QsgdSpec(Spec):
 
     @property
     def formula(self) -> str:
-        return "w ceil(n/B) * B/8 + 2 ceil(n/B)" if self.rounds_to_nearest else super().formula
+        if not self.rounds_to_nearest:
+            return super().formula
+        block_bytes = self.width * self.block // 8 + 2  # The codes, and a bf16 scale.
+        return f"{block_bytes} ceil(n/{self.block})"
 
     @property
     def unbiased(self) -> bool:
@@ -425,9 +444,10 @@ class QsgdSpec(Spec):
 
 @dataclass(frozen=True)
 class TernarySpec(SparsitySpec):
-    """Sparse ternary compression: sends the signs and the mean magnitude of the top-k elements."""
+    """Sparse ternary compression: top-k, with signs and one shared magnitude instead of the values."""
 
     schedule: WarmUp | None = None
+    """Deep Gradient Compression's warm-up: a larger ratio in the first rounds. ``{}`` takes its defaults."""
 
     name = "ternary"
     made_by = "chain:Ternary"
@@ -437,9 +457,10 @@ class TernarySpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class LowRankSpec(Spec):
-    """PowerSGD: sends each matrix of the model as two factors of rank ``rank``."""
+    """Low-rank compression (PowerSGD) of each matrix. One-dimensional tensors are sent uncompressed."""
 
     rank: Count = 4
+    """Rank of the approximation."""
 
     name = "lowrank"
     made_by = "lowrank:LowRank"
@@ -452,10 +473,14 @@ class LowRankSpec(Spec):
 
 @dataclass(frozen=True)
 class ChainSpec(Spec):
-    """Selects elements with ``sparsifier``, then quantises them with the codec ``values``."""
+    """Sparsification followed by quantisation of the values."""
 
     sparsifier: TopKSpec | ThresholdSpec = TopKSpec(ratio=0.01)
+    """The codec that selects the elements: ``topk`` or ``threshold``, with its keys."""
     values: Fp16Spec | Bf16Spec | OneBitSpec | SignSgdSpec | QsgdSpec = QsgdSpec()
+    """The codec of the selected values: ``fp16``, ``bf16``, ``onebit`` (without ``segments``), ``signsgd``,
+    ``qsgd`` or ``fourbit``, with its keys.
+    """
 
     name = "chain"
     made_by = "chain:Chain"
@@ -485,14 +510,14 @@ class ChainSpec(Spec):
 
 @dataclass(frozen=True)
 class ChunksSpec(Spec):
-    """Chunk-wise top-k: sends the ``keep`` largest of every ``size`` elements, with ``bits`` bits each.
-
-    ``keep`` is at most a quarter of ``size``. The codec suits infrequent exchanges of large models.
-    """
+    """Chunk-wise top-k with values of a few bits, for infrequent exchanges of large models."""
 
     size: Annotated[int, Field(ge=32, le=4096, multiple_of=8)] = 4096  # type: ignore[misc]
+    """Elements of a chunk, a multiple of 8."""
     keep: Annotated[int, Field(ge=8, le=1024, multiple_of=8)] = 64
+    """Elements sent per chunk: a multiple of 8, and at most a quarter of ``size``."""
     bits: Annotated[int, Field(ge=1, le=8)] = 2
+    """Bits of a value."""
 
     name = "chunks"
     made_by = "chunks:Chunks"
@@ -515,9 +540,9 @@ class ChunksSpec(Spec):
 
 @dataclass(frozen=True)
 class QTopKSpec(ChunksSpec):
-    """Quantised top-k: sends 5.5% of the elements with 2 bits each, in about the bytes of top-k 1%.
+    """Quantised top-k: ``chunks`` whose payloads are summed exactly.
 
-    This is ``chunks`` with another default, whose payloads are summed exactly.
+    By default it sends 5.5% of the elements with 2 bits each, in about the bytes of top-k 1%.
     """
 
     keep: Annotated[int, Field(ge=8, le=1024, multiple_of=8)] = 224

@@ -12,9 +12,12 @@ from hpc_fl.core.limits import Count, NonNegativeInt, Positive
 
 
 class Robust(Named):
-    """A rule that tolerates Byzantine parties. It is applied to the means of ``bucket`` updates each."""
+    """A rule that tolerates Byzantine parties."""
 
     bucket: Count = 1
+    """Bucketing, for non-IID data: the rule is applied to means of this many parties, drawn again in every
+    round.
+    """
 
     def options(self) -> dict[str, Any]:
         """Return the rule's arguments: every key but the name and ``bucket``."""
@@ -35,20 +38,23 @@ class Robust(Named):
 
 
 class TrimmedMeanSection(Robust):
-    """The coordinate-wise mean without the largest and the smallest share ``trim`` of the values."""
+    """Coordinate-wise trimmed mean."""
 
     name: Literal["trimmed_mean"] = "trimmed_mean"
     made_by = "exchange.robust:TrimmedMean"
     trim: Annotated[float, Field(ge=0, lt=0.5)] = 0.1
+    """Fraction of the values that is dropped at each end, and so the tolerated fraction of Byzantine parties.
+    """
 
     def is_mean(self, parties: int) -> bool:
         return int(self.trim * self.buckets(parties)) == 0
 
 
 class Counting(Robust):
-    """A rule that assumes at most ``attackers`` Byzantine parties."""
+    """A rule that assumes a largest number of Byzantine parties."""
 
     attackers: NonNegativeInt = 1
+    """Number f of Byzantine parties to tolerate. A round needs at least 2f + 3 updates."""
 
     def most_attackers(self, updates: int) -> int:
         """Return the largest f for which a round of ``updates`` updates has 2f + 3 buckets, or else 0."""
@@ -56,11 +62,12 @@ class Counting(Robust):
 
 
 class NormBoundSection(Robust):
-    """The mean of the updates after clipping each to ``norm``; None uses the median of their norms."""
+    """Norm bounding: the unweighted mean of the clipped updates."""
 
     name: Literal["norm_bound"] = "norm_bound"
     made_by = "exchange.robust:NormBound"
     norm: Positive | None = None
+    """The largest L2 norm of an update. Null means the median of the updates' norms."""
 
     @property
     def compares_updates(self) -> bool:
@@ -68,19 +75,25 @@ class NormBoundSection(Robust):
 
 
 class CentredClippingSection(Robust):
-    """``steps`` iterations towards the updates, in each of which a party pulls by at most ``radius``."""
+    """Centred clipping: iterate from the global model towards the updates, clipping each party's pull."""
 
     name: Literal["centred_clipping"] = "centred_clipping"
     made_by = "exchange.robust:CentredClipping"
     radius: Positive = 1.0
+    """Clipping radius. Choose about the norm of an honest update."""
     steps: Count = 3
+    """Number of iterations."""
 
     @property
     def compares_updates(self) -> bool:
         return False
 
 
-Mean = Named.plain("mean", "The weighted mean, the only rule that can be computed from partial sums.")
+class CustomAggregator(Custom):
+    """A rule with the methods of ``hpc_fl.exchange.robust.Aggregator``."""
+
+
+Mean = Named.plain("mean", "The mean, weighted by ``strategy.weighting``.")
 
 if TYPE_CHECKING:
     Aggregator = Named
@@ -88,14 +101,27 @@ else:
     Aggregator = one_of(
         "mean",
         Mean,
-        Robust.plain("median", "The coordinate-wise median.", "exchange.robust:Median"),
+        Robust.plain(
+            "median",
+            "Coordinate-wise median, unweighted. It tolerates fewer than half Byzantine parties.",
+            "exchange.robust:Median",
+        ),
         TrimmedMeanSection,
         Robust.plain(
-            "geometric_median", "The point nearest to all updates.", "exchange.robust:GeometricMedian"
+            "geometric_median",
+            "Geometric median (RFA): the point with the smallest sum of distances to the updates. It "
+            "tolerates fewer than half Byzantine parties.",
+            "exchange.robust:GeometricMedian",
         ),
-        Counting.plain("krum", "The update whose neighbours are nearest.", "exchange.robust:Krum"),
-        Counting.plain("multi_krum", "The mean without the farthest updates.", "exchange.robust:MultiKrum"),
+        Counting.plain(
+            "krum", "Krum: the one update that is closest to its nearest neighbours.", "exchange.robust:Krum"
+        ),
+        Counting.plain(
+            "multi_krum",
+            "Multi-Krum: the mean of all but the ``attackers`` updates with the worst Krum scores.",
+            "exchange.robust:MultiKrum",
+        ),
         NormBoundSection,
         CentredClippingSection,
-        Custom,
+        CustomAggregator,
     )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, dataclass, fields
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar, cast, get_args
 
+import pydantic
 from pydantic import AfterValidator, create_model, model_validator
 
 from hpc_fl.compression import limits, specs
@@ -18,11 +19,20 @@ from hpc_fl.errors import CodecError
 
 S = TypeVar("S", bound=Spec)
 _PERSONAL: Final = "personal"
+_PERSONAL_MEANING: Final = (
+    "Each party keeps its own model, and sends and receives only the selected elements. This replaces error "
+    "feedback."
+)
 
 
 @dataclass(frozen=True)
 class _Auto(Spec):
-    """Choose the codec by measuring the network and the kernels when the run starts."""
+    """Choose ``identity``, ``bf16`` or ``fourbit`` by measuring the network and the kernels.
+
+    The measurement takes less than a second at the start. Where other settings rule out ``fourbit``,
+    ``onebit`` takes its place. The choice is printed and stored in the run's ``config.yaml``.
+    ``hpc-fl bench collectives --tune`` shows the estimates.
+    """
 
     name = "auto"
     collectives = ("auto",)
@@ -127,17 +137,19 @@ class CodecSection(Named):
 
 
 class CustomCodec(Custom, CodecSection):
-    """A codec that a user's function returns.
-
-    The built codec is asked whether it needs error feedback. The elements that it selects are unknown.
-    """
+    """A function that returns an object with the methods of ``hpc_fl.compression.Codec``."""
 
     @property
     def spec(self) -> Spec:
+        """A placeholder. The built codec is asked whether it needs error feedback."""
         return _Own()
 
 
-FourBit: Final = Named.plain(FOUR_BITS, "Short for ``qsgd`` with 4 bits (4bit) and nearest rounding.")
+FourBit: Final = Named.plain(
+    FOUR_BITS,
+    "4 bits per element (4bit), the first choice. Short for ``qsgd`` with ``width: 4`` and "
+    "``rounding: nearest``.",
+)
 
 
 def _one_of_codecs(default: str, *sections: type[Named]) -> Any:
@@ -159,7 +171,7 @@ def _section_class(kind: type[Spec]) -> type[CodecSection]:
         option.name: _KEY_OVERRIDES.get(option.name) or _key_definition(option) for option in fields(kind)
     }
     if kind.selects and not kind.linear:  # selects by magnitude, not at random
-        keys[_PERSONAL] = bool, False
+        keys[_PERSONAL] = bool, pydantic.Field(False, description=_PERSONAL_MEANING)
     if kind.has_rotated_form:
         block_type = keys["block"][0]
         keys["block"] = block_type | Literal["auto"], None

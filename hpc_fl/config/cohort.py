@@ -11,17 +11,28 @@ from hpc_fl.core.limits import Count, Extent, Positive, Share
 
 
 class CohortSection(Named):
-    """The keys that every cohort has.
-
-    Attributes:
-        first: Close the round when this many updates have arrived. None waits for the whole cohort.
-        within: Close the round this many seconds after its start. None sets no deadline.
-        late: Whether a late update is dropped, or counts in the round in which it arrives.
-    """
+    """The keys that every cohort has."""
 
     first: Count | None = None
+    """Over-selection: close the round when this many updates have arrived.
+
+    Null waits for the whole cohort. When ``first`` or ``within`` closes a round, the parties that have not
+    started skip it. Each rank trains its parties in a new random order in every round, so no id is favoured,
+    although parties on fast or lightly loaded ranks are. Such runs are not bitwise reproducible in real time.
+    ``counted`` in the record lists the parties that were aggregated.
+    """
     within: Positive | None = None
+    """Deadline: close the round this many seconds after its start.
+
+    Null means no deadline. With ``data.local``, the others also continue without a site that is away for that
+    long.
+    """
     late: Literal["drop", "next"] = "drop"
+    """What happens to a straggler's update.
+
+    With ``drop``, the party finishes, but its update is discarded and its state is rolled back. With
+    ``next``, the update counts in the round in which it arrives, discounted by its staleness.
+    """
 
     @property
     def reweights(self) -> bool:
@@ -31,51 +42,72 @@ class CohortSection(Named):
 
 class _Sized(CohortSection):
     size: Count
+    """Number of parties per round."""
 
 
 class FixedRounds(CohortSection):
-    """One list of party ids per round, repeated from the start after the last list."""
+    """Cohorts that you list."""
 
     name: Literal["fixed"] = "fixed"
     rounds: Annotated[tuple[tuple[int, ...], ...], Field(min_length=1)]
+    """One list of party ids per round, repeated from the start after the last list."""
 
 
 class PoissonSection(CohortSection):
-    """Each party takes part independently with probability ``rate``.
+    """Poisson sampling: each party is drawn independently, so a round may be empty.
 
-    With noise in ``exchange.transforms`` the draw is secret, which amplifies privacy by subsampling.
+    With noise the draw is secret, which amplifies privacy.
     """
 
     name: Literal["poisson"] = "poisson"
     rate: Share
+    """Each party's probability of taking part in a round."""
 
 
 class PowerOfChoice(_Sized):
-    """Draw ``candidates`` in proportion to their samples, and train the ``size`` with the highest loss."""
+    """Power-of-choice (Cho et al., AISTATS 2022).
+
+    Of the candidates, the ``size`` with the highest loss train. It converges faster at first, and is biased
+    towards those parties.
+    """
 
     name: Literal["power_of_choice"] = "power_of_choice"
     candidates: Count
+    """Parties that are drawn, in proportion to their samples, to have their loss measured."""
 
 
 class Norm(_Sized):
-    """All parties, or ``candidates`` of them, train. About ``size`` send, sampled by their update's norm."""
+    """Optimal client sampling (Chen et al., TMLR 2022).
+
+    All candidates train, and each sends with a probability that grows with the norm of its weighted update.
+    ``size`` is the expected number of senders. Weights are divided by that probability, so the mean is
+    unbiased. A rank holds its parties' updates until all have trained.
+    """
 
     name: Literal["norm"] = "norm"
     candidates: Count | None = None
+    """Number of parties that are drawn to train. Null means all."""
 
 
 class LazySection(CohortSection):
-    """All parties train, and a party sends nothing if its update is close to the one that it sent last.
+    """Lazy aggregation (LAQ; Sun et al., 2022).
 
-    ``threshold`` is relative to the mean updates of the last ``memory`` rounds.
+    All parties train. A party whose update is close to its last one sends nothing, so that the last one is
+    reused. In each round one party, in turn, always sends. For ``exchange.collective: allgather``, and codecs
+    with error feedback.
     """
 
     name: Literal["lazy"] = "lazy"
     threshold: Positive = 0.8
+    """Threshold for sending, relative to the recent mean updates.
+
+    A larger value sends fewer bytes and learns more slowly.
+    """
     memory: Extent = 10
+    """Number of recent rounds whose mean updates set the threshold."""
 
 
-All = CohortSection.plain("all", "Every party takes part in every round.")
+All = CohortSection.plain("all", "Full participation: every party in every round.")
 
 if TYPE_CHECKING:
     Cohort = CohortSection
@@ -83,16 +115,29 @@ else:
     Cohort = one_of(
         "all",
         All,
-        _Sized.plain("uniform", "``size`` parties per round, drawn uniformly."),
-        _Sized.plain("weighted", "``size`` parties per round, drawn in proportion to their samples."),
+        _Sized.plain("uniform", "Uniform sampling without replacement."),
+        _Sized.plain(
+            "weighted",
+            "Parties are drawn without replacement, in proportion to their numbers of samples. Each weight "
+            "is divided by the party's probability of being drawn, so that size does not count twice. "
+            "``weighting: equal``, SCAFFOLD, FedDyn, ADMM, EASGD and CoCoA keep their plain weights.",
+        ),
         PoissonSection,
-        _Sized.plain("clustered", "One draw from each of ``size`` clusters with equally many samples."),
+        _Sized.plain(
+            "clustered",
+            "Clustered sampling (Fraboni et al., ICML 2021): one draw, in proportion to samples, from each "
+            "of ``size`` clusters with equally many samples. A party drawn twice counts twice. The mean is "
+            "unbiased, with less variance than independent draws.",
+        ),
         PowerOfChoice,
         Norm,
         LazySection,
         _Sized.plain(
             "ornstein_uhlenbeck",
-            "All parties train, and the ``size`` with the least predictable updates send the difference.",
+            "All train, and the ``size`` parties whose updates differ most from their predictions send "
+            "(Ribero and Vikalo, 2020). A prediction is the party's last update times a fitted decay, and "
+            "stands in for a party that does not send. A rank holds its parties' updates until all have "
+            "trained.",
         ),
         FixedRounds,
     )

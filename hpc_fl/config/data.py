@@ -16,13 +16,20 @@ from hpc_fl.core.text_input import check_encoding
 
 
 class Augment(Section):
-    """Data augmentation that fills parties with fewer than ``size`` samples up to that number."""
+    """Data augmentation for parties with few samples."""
 
     size: Population
+    """Each non-empty party with fewer samples is augmented up to this number."""
     flip: bool = False
+    """Mirror half of the images left to right."""
     crop: Margin = 0
+    """Random crop: shift images by up to this many pixels in each direction, with zero padding."""
     noise: NotNegative = 0.0
+    """Add Gaussian noise, in standard deviations of each feature over the party's own samples."""
     mix: bool = False
+    """Mixup: interpolate between two samples of one class or, for regression, between any two samples and
+    their targets.
+    """
 
     @model_validator(mode="after")
     def _check_has_augmentation(self) -> Augment:
@@ -32,17 +39,14 @@ class Augment(Section):
 
 
 class DataSection(Named):
-    """The keys that every data set has.
-
-    Attributes:
-        local: Each rank loads its own parties, whose rows never leave it. No partition is applied.
-        online: Reload the data at this interval of rounds.
-        augment: Data augmentation for parties with few samples.
-    """
+    """The keys that every data set has."""
 
     local: bool = False
+    """Each rank loads its own parties' data, which never leave it (cross-silo). No partition is applied."""
     online: Count | None = None
+    """Reload the data at this interval of rounds, for online learning."""
     augment: Augment | None = None
+    """Give a party with few samples modified copies of them."""
 
     def options(self) -> dict[str, Any]:
         """Return the data loader's arguments: every key but the name and the keys common to all data sets."""
@@ -50,34 +54,54 @@ class DataSection(Named):
 
 
 class Digits(DataSection):
-    """scikit-learn's embedded 8x8 digits: 1,797 images, 10 classes."""
+    """scikit-learn's embedded 8x8 digits: 1,797 images, 10 classes. Needs ``pip install scikit-learn``."""
 
     name: Literal["digits"] = "digits"
     holdout: Count = 360
+    """Samples kept for testing; stratified, the same for every seed."""
 
 
 class BreastCancer(DataSection):
-    """scikit-learn's embedded Wisconsin breast cancer data: 569 rows, 30 features, 2 classes."""
+    """scikit-learn's embedded Wisconsin breast cancer data: 569 rows, 30 features, 2 classes.
+
+    Needs ``pip install scikit-learn``.
+    """
 
     name: Literal["breast_cancer"] = "breast_cancer"
     holdout: Count = 114
+    """Samples kept for testing; stratified, the same for every seed."""
 
 
 class _Published(DataSection):
     root: Path
+    """The folder with the published files. Nothing is downloaded."""
     verify: bool = True
+    """Check the published MD5 sums. Set to false for other data in the same format."""
 
 
 class Synthetic(DataSection):
-    """Learnable synthetic data of any shape, for benchmarks. The rows do not depend on the rank count."""
+    """Learnable synthetic data of any size, generated from the run's seed.
+
+    The rows do not depend on the number of ranks.
+    """
 
     name: Literal["synthetic"] = "synthetic"
     samples: Count = 10_000
+    """Training samples."""
     shape: tuple[Count, ...] = (784,)
+    """Shape of one sample. For tokens it is ``[length]``."""
     classes: Annotated[int, Field(ge=2)] | None = None
+    """Number of classes, or the vocabulary size. It is 10 if not given, and must be null for regression."""
     test_samples: Count = 1_000
+    """Held-out samples."""
     task: Literal["classification", "tokens", "regression"] = "classification"
+    """The kind of target: a class, the next token, or a number."""
     noise: NotNegative | None = None
+    """Noise level.
+
+    Null means 1 for classification, 0 for tokens, 0.1 for regression. For tokens it is a probability, at most
+    1.
+    """
 
     @model_validator(mode="before")
     @classmethod
@@ -90,12 +114,14 @@ class Synthetic(DataSection):
 
 
 class Npz(DataSection):
-    """Arrays x, y, x_test, y_test (and groups) of a NumPy .npz file."""
+    """Arrays of one NumPy ``.npz`` file."""
 
     made_by = "tables:npz"
     name: Literal["npz"] = "npz"
     path: Path
+    """A file with the arrays ``x``, ``y``, ``x_test``, ``y_test`` and, optionally, ``groups``."""
     classes: Annotated[Population, Field(ge=2)] | None = None
+    """Number of classes. Null infers it from the labels."""
 
 
 def _category(value: Any) -> Any:
@@ -122,50 +148,93 @@ _Encoding = Annotated[_Name, AfterValidator(check_encoding)]
 
 
 class Files(DataSection):
-    """The user's own tables (CSV, Excel, Parquet) or .npz files, with one party per file.
-
-    Attributes:
-        train: The training files. Under ``local``, a rank without any coordinates and hosts no party.
-        prepare: With ``auto``, the sites jointly encode text, dates and missing values, and scale the
-            features. None does so if a table has non-numeric cells, and only scales a table of numbers,
-            for a built-in model.
-        least: A site reveals a category only if at least this many of its people have it.
-        id: The column by which sites with different columns align their rows.
-        classes: The number of classes of a numeric table.
-        ranges: Public bounds of numeric and date columns, used instead of fitted preprocessing.
-        categories: Public categories of categorical columns, used likewise.
-        subject: The column that identifies a person, who may have several rows.
-        exclude: Columns that are not features.
-        missing: The codes of a missing value, for all columns or by column. The key ``*`` means all columns.
-        categorical: Columns whose numbers are category codes.
-        positive: The values of the target that are the positive outcome. All others are the negative one.
-        columns: The column names of files without a header line.
-        encoding: The encoding of the text files that are not UTF-8.
-    """
+    """Your own tables (CSV, Excel, Parquet) or ``.npz`` files."""
 
     made_by = "tables:files"
     name: Literal["files"] = "files"
     train: Text | None = None
+    """The training files, as a path or glob pattern such as ``/data/site/*.csv``.
+
+    Each file is one party. Required, except under ``data.local`` on a rank that leads without data.
+    """
     test: Text | None = None
+    """Files with a shared test set, identical on all ranks."""
     target: Text | Annotated[tuple[Text, ...], Field(min_length=1)] = "y"
+    """The column, or the ``.npz`` array, to predict.
+
+    Several columns must each be numeric or binary (yes or no).
+    """
     features: tuple[Text, ...] = ()
+    """The feature columns, in order.
+
+    An empty list takes all columns but the target and those that carry no measurement. ``['*']`` takes all
+    but the target.
+    """
     task: Literal["classification", "regression"] = "classification"
+    """Classification or regression. Numeric class labels are integers from 0."""
     holdout: Fraction | None = None
+    """Fraction of each party's samples that it holds out for testing.
+
+    Null means 0.2, or 0 with ``data.test``.
+    """
     site: Text | None = None
+    """The party's name. Null means the file name. With several files it is a prefix of their names."""
     decimal: Literal[".", ","] | None = None
+    """The decimal separator in text files. Null infers it from the cells."""
     prepare: Literal["auto", "none"] | None = None
+    """Federated preprocessing.
+
+    With ``auto``, the sites jointly encode text, dates and missing values, and scale the features. With
+    ``none``, all cells must be numbers. Null means ``auto`` if a table has non-numeric cells, and only scales
+    a table of numbers, for a built-in model.
+    """
     least: Count = 5
+    """For ``prepare``: a site reveals a category to the other sites only if at least this many of its people
+    have it.
+    """
     id: Text | None = None
+    """The id column for aligning rows across sites, with ``partition: vertical`` and ``data.local``.
+
+    Each site holds different columns of the common rows.
+    """
     classes: Annotated[Population, Field(ge=2)] | None = None
+    """The number of classes of a table of numbers, whose labels are then indices.
+
+    Null lets the labels decide.
+    """
     ranges: dict[Text, tuple[float | date, float | date]] = Field(default={})
+    """Public lowest and highest value of each column of numbers or dates.
+
+    Values are clipped and scaled to [-1, 1], and nothing is fitted.
+    """
     categories: dict[Text, tuple[_Category, ...]] = Field(default={})
+    """Public categories of each categorical column, and the classes of the target."""
     subject: Text | None = None
+    """The column that identifies a person.
+
+    A person's rows stay on one side of the train/test split, and counts are of people. With null, every row
+    is a person.
+    """
     exclude: _Names = ()
+    """Columns that are not features."""
     missing: _Values | dict[_Name, _Values] = ()
+    """Codes of a missing value: a list for all columns, such as ``[-9, 999]``, or a mapping by column, such
+    as ``{chol: [0]}``, in which ``'*'`` means all columns.
+    """
     categorical: _Names = ()
+    """Columns whose numbers are category codes, and are one-hot encoded."""
     positive: _Values = ()
+    """The value or values of the target that are the positive outcome.
+
+    All other values are the negative one.
+    """
     columns: _Names = ()
+    """The column names of files without a header line, in order. The files may then have any suffix."""
     encoding: _Encoding | None = None
+    """The encoding of the text files that are not UTF-8, such as ``cp1252`` or ``utf-16``.
+
+    With null, such a file is an error.
+    """
 
     @model_validator(mode="after")
     def _check_files(self) -> Files:
@@ -182,24 +251,42 @@ class Files(DataSection):
 
 
 class TextData(DataSection):
-    """Documents for a language model; without ``train`` the topics of Python's documentation.
-
-    Attributes:
-        field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
-            only key with text. False learns such files as they are, with their keys and escapes.
-        encoding: The encoding of the files that are not UTF-8.
-    """
+    """Documents for a language model."""
 
     name: Literal["text"] = "text"
     train: Text | None = None
+    """Training documents, as a path or glob pattern such as ``corpus/*.txt``.
+
+    Each file is one document. Null means the topics of Python's documentation.
+    """
     test: Text | None = None
+    """Test documents, instead of ``data.holdout``."""
     tokenizer: Text = "bytes"
+    """``bytes``, or the name or the folder of a Hugging Face tokenizer (extra ``text``)."""
     holdout: Fraction | None = None
+    """Fraction of the text that is held out, in whole documents and at least one, or the end of a single
+    file. Null means 0.1.
+    """
     length: Extent = 128
+    """Sequence length in tokens."""
     stride: Count | None = None
+    """Tokens between the starts of consecutive samples.
+
+    Null means ``data.length``, so samples do not overlap. Test samples never overlap.
+    """
     field: Literal[False] | Text | None = None
+    """The key of the text in the records of JSON or JSON Lines files.
+
+    Null takes ``text``, or the only key with text, or all parts of chat, prompt/completion and Alpaca
+    records. False learns such files as they are, with their keys and escapes.
+    """
     encoding: _Encoding | None = None
+    """The encoding of the text files that are not UTF-8, such as ``cp1252`` or ``utf-16``.
+
+    With null, such a file is an error.
+    """
     site: Text | None = None
+    """The party's name with ``data.local``. Null means ``text``."""
 
     @model_validator(mode="after")
     def _check_split_and_stride(self) -> TextData:
@@ -211,23 +298,34 @@ class TextData(DataSection):
 
 
 class Leaf(DataSection):
-    """The samples in LEAF's folders ``train`` and ``test`` in ``root``. Each user is a party."""
+    """FEMNIST, Shakespeare or numeric vectors as LEAF writes them. Each user is a party."""
 
     name: Literal["leaf"] = "leaf"
     root: Path
+    """Folder that holds ``train/`` and ``test/``."""
     sequences: bool = False
+    """For text: predict every position of a window, and drop the windows that overlap."""
 
 
 class HuggingFace(DataSection):
-    """Columns of a Hugging Face data set; see :func:`hpc_fl.data.huggingface`."""
+    """Columns of a Hugging Face data set. Needs the extra ``huggingface``."""
 
     name: Literal["huggingface"] = "huggingface"
     path: Path
+    """A name or folder for ``load_dataset``, a folder of ``save_to_disk``, or a Parquet file."""
     input: _Name = "image"
+    """The column of inputs, which must have one shape."""
     label: _Name = "label"
+    """The column of classes, as integers or text, or of floats for regression."""
     party: _Name | None = None
+    """The column that names each sample's party. With null, ``partition`` divides the samples."""
     subset: _Name | None = None
+    """The data set's configuration, if it has several."""
     holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
+    """Fraction of each party's training samples to test on.
+
+    Null means the split ``test`` or ``validation``, or else 0.1.
+    """
 
     @model_validator(mode="after")
     def _check_read_once(self) -> HuggingFace:
@@ -252,7 +350,7 @@ def counts_parties(config: Section) -> bool:
 
 
 class CustomData(Custom, DataSection):
-    """Data from the user's own code."""
+    """Any data, from a function that every rank calls."""
 
 
 if TYPE_CHECKING:
@@ -262,10 +360,23 @@ else:
         "digits",
         Digits,
         BreastCancer,
-        _Published.plain("mnist", "MNIST from the user's own IDX files in ``root``."),
-        _Published.plain("fashion_mnist", "Fashion-MNIST from the user's own IDX files in ``root``."),
-        _Published.plain("cifar10", "CIFAR-10 from the user's own binary files in ``root``."),
-        _Published.plain("cifar100", "CIFAR-100 from the user's own binary files in ``root``."),
+        _Published.plain(
+            "mnist",
+            "MNIST. ``root`` holds ``train-images-idx3-ubyte`` and the three other IDX files, each as it is "
+            "or ``.gz``.",
+        ),
+        _Published.plain("fashion_mnist", "Fashion-MNIST, whose files are named like MNIST's."),
+        _Published.plain(
+            "cifar10",
+            "The binary version of CIFAR-10. ``root`` holds ``cifar-10-batches-bin/`` or "
+            "``cifar-10-binary.tar.gz``.",
+        ),
+        _Published.plain(
+            "cifar100",
+            "The binary version of CIFAR-100, with the 100 fine classes. ``root`` holds "
+            "``cifar-100-binary/`` or ``cifar-100-binary.tar.gz``. Only the archive is verified, not "
+            "unpacked files.",
+        ),
         Leaf,
         HuggingFace,
         Synthetic,
@@ -277,35 +388,43 @@ else:
 
 
 class SampleSection(Named):
-    """Each party draws ``size`` samples at random, with replacement."""
+    """Each party draws its samples at random, with replacement."""
 
     name: Literal["sample"] = "sample"
     size: Population
+    """Number of samples per party."""
 
 
 class Dirichlet(Named):
-    """Label skew (non-IID): each class is shared out by a Dirichlet draw; small alpha, strong skew."""
+    """Label skew (non-IID): each class is divided among the parties by a Dirichlet draw."""
 
     name: Literal["dirichlet"] = "dirichlet"
     alpha: Positive = 0.5
+    """Concentration. A small value gives most of a class to few parties, and a large value approaches IID."""
     min_samples: Count = 1
+    """A party with fewer samples receives some from the largest party."""
     balanced: bool = False
+    """A party that has reached the mean size gets none of the later classes, as in NIID-Bench."""
 
 
 class ShardsSection(Named):
-    """Each party gets samples of about ``labels_per_party`` labels."""
+    """Pathological non-IID split: each party has only a few labels."""
 
     name: Literal["shards"] = "shards"
     labels_per_party: Count = 2
+    """Number of single-label shards per party, and so its largest number of labels."""
 
 
 class Quantity(Named):
-    """Quantity skew: party sizes follow a Dirichlet(alpha) draw, or a power law with ``exponent``."""
+    """Quantity skew: parties differ in size. Give either ``alpha`` or ``exponent``."""
 
     name: Literal["quantity"] = "quantity"
     alpha: Positive | None = None
+    """Sizes follow a Dirichlet draw with this concentration."""
     exponent: NotNegative | None = None
+    """Sizes fall as (party + 1)^-exponent; party 0 is the largest."""
     min_samples: Count = 1
+    """Minimum number of samples per party."""
 
     @model_validator(mode="after")
     def _check_alpha_or_exponent(self) -> Quantity:
@@ -314,7 +433,7 @@ class Quantity(Named):
         return self
 
 
-_Shuffle: Final = Named.plain("shuffle", "A global shuffle cut into equal parts: every sample once (iid).")
+_Shuffle: Final = Named.plain("shuffle", "Equal parts of the shuffled samples (IID).")
 
 if TYPE_CHECKING:
     Partition = Named
@@ -326,9 +445,13 @@ else:
         ShardsSection,
         Quantity,
         _Shuffle,
-        Named.plain("natural", "Parties are the groups of the data set's group column."),
-        Named.plain("features", "Every party sees every sample, but only its own columns."),
-        Named.plain("vertical", "As features, and each party owns the layers over its columns."),
+        Named.plain("natural", "One party for each group in the data, such as a writer or a patient."),
+        Named.plain("features", "Every party has all samples, but only some of the features."),
+        Named.plain(
+            "vertical",
+            "Vertical federated learning (split learning): as ``features``, but each party also owns the "
+            "layers over its features, and only activations and their gradients are sent.",
+        ),
     )
 
 _Run = TypeVar("_Run", bound=Section)

@@ -12,26 +12,30 @@ from hpc_fl.core.limits import Count, Positive
 
 
 class Elastic(Section):
-    """Fault tolerance. Times are in seconds.
-
-    Attributes:
-        enabled: Continue when workers are lost. ``--elastic`` sets this.
-        silence: A host or a link that is silent for this long is lost.
-        wait: The longest wait for enough workers, for the store, or for space on the disk.
-        round_timeout: A worker that is still computing this long after the last commit has hung.
-        min_ranks: The fewest ranks with which training continues.
-        replicas: The number of other ranks that keep a copy of each party's state.
-        residuals: Whether a lost rank's error-feedback residuals are dropped, or replicated in every round.
-            Under a lossy codec, this includes the parties' optimiser state and unsent changes.
-    """
+    """Fault tolerance."""
 
     enabled: bool = False
+    """Continue when workers are lost. ``--elastic`` sets this."""
     silence: Annotated[float, Field(ge=0.25)] = Rules.silence
+    """Seconds after which a silent host or link is lost."""
     wait: Positive = Rules.wait
+    """The most seconds to wait for enough workers, for the store, or for space on the disk.
+
+    The run then stops, and can be resumed.
+    """
     round_timeout: Positive = Rules.round_timeout
+    """Seconds after the last commit at which a worker that is still computing has hung.
+
+    It also limits the start-up and the end of a run.
+    """
     min_ranks: Count = Rules.min_ranks
+    """The fewest ranks with which training continues. The store backend also needs half of the last group."""
     replicas: Count = 1
+    """The number of other ranks that keep a copy of each party's state."""
     residuals: Literal["drop", "replicate"] = "drop"
+    """``drop`` loses the error-feedback residuals of a lost rank, and under a lossy codec its optimiser state
+    and unsent changes. ``replicate`` copies them in every round.
+    """
 
     def rules(self) -> Rules:
         """Return the limits that the coordinator applies."""

@@ -16,28 +16,42 @@ from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection
 from hpc_fl.config.section import Custom, Named, Section, expand, one_of
 from hpc_fl.core.limits import Count, Fraction, Positive, Share
 
+
+class CustomTransform(Custom):
+    """A class with ``per_party`` and ``aggregate``, as ``hpc_fl.exchange.Transform`` describes."""
+
+
 if TYPE_CHECKING:
     Transform = Named
 else:
-    Transform = one_of("clip", ClipSection, AdaptiveClipSection, NoiseSection, Custom)
+    Transform = one_of("clip", ClipSection, AdaptiveClipSection, NoiseSection, CustomTransform)
 
 
 class ErrorFeedbackSection(Section):
-    """Error feedback: the part of an update that compression drops is added to the party's next update.
-
-    Attributes:
-        enabled: None turns it on if the codec needs it.
-        decay: The fraction of the residual that is added.
-        momentum: The momentum correction of Deep Gradient Compression.
-        masking: Clear the momentum of the elements that were sent.
-        local: Keep unsent changes in the party's own model instead, until some party sends the element.
-    """
+    """Error feedback: the part of an update that compression drops is added to the party's next update."""
 
     enabled: bool | None = None
+    """Null turns it on for ``topk``, ``randomk`` (unless ``unbiased``), ``threshold``, ``onebit``,
+    ``ternary``, ``lowrank``, ``chain``, ``chunks``, ``qtopk``, ``fourbit``, ``qsgd`` with nearest or adaptive
+    rounding, and codecs of your own that are not ``unbiased``. Setting another key of this section also turns
+    it on.
+    """
     decay: Share = 1.0
+    """Fraction of the residual that is added to the next update."""
     momentum: Fraction = 0.0
+    """Momentum correction (Deep Gradient Compression): each party accumulates momentum over its rounds before
+    encoding. Do not use server momentum as well.
+    """
     masking: bool = False
+    """Momentum factor masking: clear the momentum of the elements that were sent.
+
+    It needs ``momentum`` and a sparsifying codec.
+    """
     local: bool = False
+    """Keep unsent changes in the party's own model instead of a residual.
+
+    All parties adopt an element once any party sends it. Excludes the other options.
+    """
 
 
 def _expand_error_feedback(value: Any) -> Any:
@@ -52,75 +66,100 @@ def _expand_error_feedback(value: Any) -> Any:
 
 
 class Dense(Section):
-    """The float32 allreduce algorithm. ``auto`` measures them briefly, and caches the fastest per cluster."""
+    """The float32 allreduce."""
 
     algorithm: Literal["auto", "mpi", "ring", "doubling", "twolevel"] = "auto"
+    """``mpi`` is the MPI library's own, ``ring`` sends segments around a ring, ``doubling`` is recursive
+    doubling, and ``twolevel`` uses shared memory inside a node. ``auto`` measures which is fastest, or uses
+    Horovod's under ``comm.transport: horovod``. After a change of the network, delete the measurements in
+    ``~/.cache/hpc_fl/allreduce.json``.
+    """
 
 
 class SparseSection(Section):
-    """The sparse allreduce.
-
-    Attributes:
-        scheme: The algorithm. ``auto`` takes the cheapest exact one, but with two levels ``bounded`` once
-            that could exceed a quarter of a dense ring's bytes. ``exact`` never does.
-        global_k: Keep only as many elements of the sum as one rank selects.
-        refresh: The number of rounds for which ``regions`` reuses its boundaries.
-    """
+    """The sparse allreduce."""
 
     scheme: Literal["auto", "exact", "gather", "doubling", "split", "regions", "bounded"] = "auto"
+    """``exact`` takes the cheapest of ``gather``, ``doubling`` and ``split``, which all give the exact sum.
+
+    With ``regions`` and ``bounded``, the result has about one and six times as many elements as one rank
+    selects, for any number of ranks. ``auto`` means ``exact``, but with two levels ``bounded`` once the exact
+    sum could exceed a quarter of a dense ring's bytes.
+    """
     global_k: bool = False
+    """Global top-k: keep only as many elements of the sum as the largest selection of any rank.
+
+    The other elements return to their senders' residuals.
+    """
     refresh: Count = 32
+    """Rounds for which ``regions`` uses the same bounds and threshold."""
 
 
 class _Rectangle(Named):
     rows: Count | None = None
+    """Number of rows. Null makes the grid as square as possible."""
 
 
 class _Regular(Named):
     degree: Count = 4
+    """Neighbours per party."""
 
 
 class BaseGraphSection(Named):
-    """The Base-(k+1) graph: at most ``degree`` neighbours a round, and exact consensus in a few rounds."""
+    """Base-(k+1) graph: any number of parties reaches the exact mean in a few rounds."""
 
     name: Literal["base"] = "base"
     degree: Count = 1
+    """Largest number of neighbours per round. A higher degree needs fewer rounds."""
 
 
 class ErdosRenyi(Named):
-    """A random graph with edge probability ``p`` (None: 2 ln n / n), redrawn until it is connected."""
+    """Erdős–Rényi graph: every edge has the same probability.
+
+    It is drawn from the run's seed until it is connected.
+    """
 
     name: Literal["erdos_renyi"] = "erdos_renyi"
     p: Share | None = None
+    """Edge probability. Null means 2 ln n / n."""
 
 
 class SmallWorld(Named):
-    """A Watts-Strogatz graph: a ring with ``degree`` neighbours, each edge rewired with probability ``p``."""
+    """Watts–Strogatz small-world graph: a ring with rewired edges, drawn once from the run's seed."""
 
     name: Literal["small_world"] = "small_world"
     degree: Count = 4
+    """Neighbours per party."""
     p: Share = 0.1
+    """Probability of rewiring an edge."""
 
 
 class Hierarchical(Named):
-    """Average within each machine or rank, then mix the groups' means over the topology ``between``."""
+    """Average within each group, then mix the groups' means."""
 
     name: Literal["hierarchical"] = "hierarchical"
     group: Literal["machine", "rank"] = "machine"
+    """A group is the parties of one machine, or of one rank."""
     between: Literal["ring", "complete", "exponential", "one_peer_exponential"] = "exponential"
+    """Topology of the groups."""
 
 
 class FromFile(Named):
-    """A matrix, a list of edges, or a graph that networkx has written.
-
-    Attributes:
-        directed: Whether an edge goes only from its first node to its second. None takes an edge that is
-            listed once as undirected, unless the file is a valid directed graph as it stands.
-    """
+    """A file with a matrix, a list of edges, or a graph that networkx has written."""
 
     name: Literal["file"] = "file"
     path: Path
+    """The file, relative to the working directory."""
     directed: bool | None = None
+    """Whether an edge goes only from its first node to its second.
+
+    Null takes an edge that is listed once as undirected, unless the file is a valid directed graph as it
+    stands.
+    """
+
+
+class CustomTopology(Custom):
+    """A function that takes the number of parties, and returns a ``hpc_fl.gossip.topology.Topology``."""
 
 
 if TYPE_CHECKING:
@@ -128,28 +167,38 @@ if TYPE_CHECKING:
 else:
     Topology = one_of(
         "exponential",
-        Named.plain("ring", "Both neighbours in a circle."),
-        Named.plain("directed_ring", "The next one in a circle."),
+        Named.plain("ring", "Each party mixes with its two neighbours in a ring."),
+        Named.plain("directed_ring", "Each party sends to the next party in a ring."),
         Named.plain("star", "Every party mixes with party 0."),
         Named.plain("complete", "Every party mixes with every other party."),
-        Named.plain("hypercube", "The parties whose id differs in one bit. It needs 2^d parties."),
-        Named.plain("exponential", "The parties at distances 1, 2, 4, ..., in every round."),
-        Named.plain("one_peer_exponential", "One neighbour per round, at distance 1, then 2, then 4, ..."),
+        Named.plain(
+            "hypercube",
+            "Neighbours are the parties whose ids differ in one bit. The number of parties must be a power "
+            "of two.",
+        ),
+        Named.plain("exponential", "Neighbours are the parties at distances 1, 2, 4, ..., in every round."),
+        Named.plain(
+            "one_peer_exponential", "One neighbour per round, at distance 1, then 2, then 4, and so on."
+        ),
         Named.plain(
             "one_peer_hypercube",
-            "One neighbour per round, whose id differs in bit 0, then 1, ... It needs 2^d parties.",
+            "One hypercube neighbour per round. The number of parties must be a power of two.",
         ),
         BaseGraphSection,
-        Named.plain("random_matching", "Random pairs, drawn again in every round."),
-        _Rectangle.plain("grid", "A rectangle; ``rows`` null: the most square one."),
-        _Rectangle.plain("torus", "A rectangle whose opposite sides touch; ``rows`` as for grid."),
-        _Regular.plain("random_regular", "``degree`` neighbours each, drawn once."),
+        Named.plain("random_matching", "Random pairs in each round, drawn from the run's seed."),
+        _Rectangle.plain("grid", "A two-dimensional grid."),
+        _Rectangle.plain("torus", "A two-dimensional grid with wrap-around."),
+        _Regular.plain("random_regular", "A random regular graph, drawn once from the run's seed."),
         ErdosRenyi,
         SmallWorld,
-        _Regular.plain("expander", "``degree`` neighbours each, with a large spectral gap."),
+        _Regular.plain(
+            "expander",
+            "The one of 8 random regular graphs with the largest spectral gap, drawn once from the run's "
+            "seed.",
+        ),
         Hierarchical,
         FromFile,
-        Custom,
+        CustomTopology,
     )
 
 CHANGING = ("one_peer_exponential", "one_peer_hypercube", "base", "random_matching")
@@ -167,61 +216,103 @@ GossipRule = Literal[
 
 
 class GossipSection(Section):
-    """The settings of gossip over ``exchange.topology``.
-
-    Attributes:
-        method: How models are encoded for mixing. ``auto`` takes lookahead for 1-bit and top-k where that
-            is safe and no ``step`` is set, and otherwise the codec's default. A rule's name forces that rule.
-        step: The consensus step size of choco, lookahead and squeeze. None derives it from the codec and the
-            topology, and ``codec`` from the codec alone.
-        weights: ``auto`` is Metropolis-Hastings, uniform on regular directed graphs, and push-sum for sgp.
-        radius: A neighbour moves a party by at most this distance times its weight. None sets no bound.
-    """
+    """The settings of gossip over ``exchange.topology``."""
 
     method: Literal["auto", "dense", "direct", "choco", "lookahead", "squeeze", GossipRule] = "auto"
+    """``dense`` sends uncompressed models, and ``direct`` encoded models.
+
+    ``choco`` sends compressed differences from public copies (CHOCO-SGD), and ``lookahead`` also trains from
+    the mixed copies. ``squeeze`` sends encoded models with error feedback (DeepSqueeze). ``auto`` takes
+    ``dense`` for ``identity``, and ``direct`` for nearly lossless or unbiased codecs. Otherwise it chooses
+    ``lookahead`` or ``choco`` by one of its rules. The other values force the rule of that name.
+    """
     step: Share | Literal["codec"] | None = None
+    """Consensus step size of ``choco`` (gamma), ``lookahead`` and ``squeeze`` (eta).
+
+    With ``method: auto``, it selects ``choco``. Null derives it from the codec and the topology, and
+    ``codec`` from the codec alone.
+    """
     weights: Literal["auto", "metropolis", "uniform"] = "auto"
+    """Mixing weights.
+
+    ``auto`` takes the topology's own if it has any, uniform ones on regular directed graphs, and otherwise
+    Metropolis-Hastings. ``sgp`` uses push-sum weights.
+    """
     radius: Positive | None = None
+    """Clipped gossip, against Byzantine parties: a neighbour moves a party by at most this distance times its
+    weight. Null means no clipping.
+    """
 
 
 class ExchangeSection(Section):
-    """The settings for compressing, sending and aggregating updates.
-
-    Attributes:
-        codec: How an update is encoded (compression). By default it is not (none), and stays float32 (dense).
-        exact: Name patterns of the parameters that bypass the codec, and are sent as float32. None takes the
-            small tensors to which ``training.optimizer_groups`` gives another learning rate.
-        collective: ``auto`` takes the collective that reduces the codec's payloads. It takes allgather if
-            there is none, or if momentum or the aggregator needs each party's own update.
-        levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
-            compressed. The result then depends on where the ranks run.
-        warmup: The number of initial rounds that are sent as float32.
-        delay_compensation: Correct the server's momentum and the parties' start for the delay of error
-            feedback. None does so under a coarse codec, such as 1-bit or top-k.
-        overlap: Exchange a round while the next one trains.
-        topology: The gossip graph. None means that there is one global model (allreduce).
-        secure: Secure aggregation, under which a rank sees only the sum of all updates.
-    """
+    """The settings for compressing, sending and aggregating updates."""
 
     transforms: tuple[Transform, ...] = ()
+    """Transforms (clipping, noise) that are applied in this order to each party's update before it is
+    encoded.
+    """
     aggregator: Aggregator = Mean()
+    """Aggregation rule: the mean, or a Byzantine-robust rule.
+
+    Every robust rule needs each party's update on every rank: 4 bytes per element and party, and
+    ``exchange.collective`` ``auto`` or ``allgather``.
+    """
     codec: Codec = SECTIONS["identity"]()
+    """Compression of updates (sparsification, quantisation, low rank)."""
     exact: tuple[str, ...] | None = None
+    """Name patterns of the parameters that bypass the codec, and are sent as float32.
+
+    ``[]`` takes none. Null takes the tensors with fewer than 256 elements to which
+    ``training.optimizer_groups`` gives a learning rate of their own. It takes none under ``signsgd`` or a
+    ``chain`` that sends its signs, or with a setting that refuses this key.
+    """
     error_feedback: Annotated[ErrorFeedbackSection, BeforeValidator(_expand_error_feedback)] = (
         ErrorFeedbackSection()
     )
+    """Error feedback: add what compression dropped to the party's next update.
+
+    ``true``, ``false`` or null can replace the section.
+    """
     collective: Literal[
         "auto", "dense", "halves", "sharded", "sparse", "vote", "linear", "lowrank", "allgather"
     ] = "auto"
+    """The collective that aggregates the payloads.
+
+    ``auto`` takes the one that reduces the codec's payloads. If there is none, or if momentum or the
+    aggregator needs each party's own update, it takes ``allgather``, which sends every party's payload to
+    every rank.
+    """
     dense: Dense = Dense()
+    """The algorithm of ``collective: dense``, and of the rounds of ``warmup``."""
     sparse: SparseSection = SparseSection()
+    """The algorithm of ``collective: sparse``."""
     levels: Annotated[int, Field(ge=1, le=2)] = 1
+    """With 2, the ranks of a node sum their updates exactly, and only the nodes' sums are compressed.
+
+    The result then depends on where the ranks run. It needs the collective ``sharded`` or ``sparse``.
+    """
     warmup: Annotated[int, Field(ge=0)] = 0
+    """Send uncompressed float32 for this many rounds before the codec is used.
+
+    Not with ``dense`` or ``allgather``.
+    """
     delay_compensation: Literal[False] | None = None
+    """Under a coarse codec such as 1-bit or top-k, null corrects the server's momentum for the delay of error
+    feedback. Under top-k and rotated 1-bit, the parties also start ahead. False does neither.
+    """
     overlap: bool = False
+    """Overlap communication with training: a round is exchanged while the next one trains, so updates are one
+    round stale.
+    """
     topology: Topology | None = None
+    """Decentralised learning (gossip): each party keeps its own model and mixes it with its neighbours'.
+
+    With null, there is one global model.
+    """
     gossip: GossipSection = GossipSection()
+    """Mixing weights, compression and clipping for gossip. It needs ``topology``."""
     secure: Secure | None = None
+    """Secure aggregation: a rank sees only the sum of all updates. It needs the extra ``privacy``."""
 
     @model_validator(mode="wrap")
     @classmethod

@@ -1,6 +1,6 @@
 """Finds the key or the value that a wrong setting was meant to be, anywhere in the schema.
 
-A term in parentheses in a docstring also leads to what it describes, as "(clients)" does to ``parties``.
+A term in parentheses in a component's docstring also leads to it, as "(IID)" does to ``shuffle``.
 """
 
 import re
@@ -15,6 +15,14 @@ from hpc_fl.config.torch_names import did_you_mean, optimizer_arguments
 from hpc_fl.config.training import Optimizer
 
 _TERM: Final = re.compile(r"\(([\w -]{3,})\)")
+_OTHER_NAMES: Final = {
+    "parties": ["clients"],
+    "training.optimizer.lr": ["learning rate"],
+    "training.optimizer_rest.lr": ["learning rate"],
+    "exchange.codec": ["compression", "none", "dense"],
+    "exchange.topology": ["allreduce"],
+}
+"""The words that other libraries use for a key, or for its default value."""
 _ONE_TYPO: Final = 0.85
 """The least similarity of a name in another section. Among hundreds of keys, a lower one finds any word."""
 
@@ -22,7 +30,7 @@ _ONE_TYPO: Final = 0.85
 class _Key(NamedTuple):
     path: str
     words: list[str]
-    """The key's own name, and the terms in its documentation."""
+    """The key's own name, and its other names."""
     values: dict[str, str]
     """The components that the key selects, by their names and terms."""
     needs: str
@@ -31,13 +39,10 @@ class _Key(NamedTuple):
 
 def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterator[_Key]:
     """Yield every key of a section and of its subsections, for all components that they can select."""
-    docs = "\n".join(base.__doc__ or "" for base in section.__mro__)
     for name, field in section.model_fields.items():
-        # The key's terms are in its line under "Attributes:".
-        line = re.search(rf"^ *{name}: .*", docs, re.MULTILINE)
-        terms = _TERM.findall(line[0] if line else "")
-        default = getattr(field.default, "name", "null")
         path = prefix + name
+        terms = _OTHER_NAMES.get(path, [])
+        default = getattr(field.default, "name", "null")
         members = {name_of(member): member for member in sections_in(field.annotation)}
 
         # The key's own terms lead to its default value, and a component's terms to that component.

@@ -32,63 +32,83 @@ from hpc_fl.core.limits import (
 
 
 class Evaluate(Section):
-    """When and how the model is evaluated.
-
-    Attributes:
-        every: Evaluate after this many rounds, and after the last round. None evaluates every round.
-        parties: Also report the spread of accuracy over the parties, and the scores of their own models.
-        holdout: The share of its samples that each party holds out as its own test set.
-        metrics: Further metrics by name, each a ``module:function``.
-        monitor: The score that decides the best round and early stopping: ``accuracy``, ``loss``,
-            ``auroc`` or a metric's name. With ``own_`` before it, the score is that of the parties' own
-            models. None means the accuracy, or else the loss: in a personalised run without noise, of the
-            own models.
-        mode: Whether the monitored score is better when higher or lower. None asks the metric.
-        samples: The most samples on which a party's model is scored, or ``all``. None scores all in a small
-            run, and otherwise half as many as the rounds train on. The last round then takes all, if that
-            adds at most a tenth to the run. The test scores always use all.
-        estimate: Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at
-            the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
-        codec_noise: Whether a run under rotated 1-bit measures how far the codec's noise moves the loss.
-        function: The user's function that computes the scores in place of the built-in evaluation.
-        batch_size: The most samples in a batch that is scored. None takes ``training.batch_size``, or more
-            for samples in memory.
-    """
+    """When and how the model is evaluated."""
 
     every: Count | None = None
+    """Evaluate at this interval of rounds, and after the last round. Null evaluates every round."""
     parties: bool = True
+    """Also score each party on its own test samples, or on its training samples if it has none
+    (``party_scores_on`` says which), and score the parties' own models.
+    """
     holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
+    """The share of each party's samples that it holds out as its own test set. Null holds out none."""
     metrics: dict[str, FunctionName] = Field(default_factory=dict)
+    """Further evaluation metrics by name, each a ``module:function``."""
     monitor: Text | None = None
+    """The score that decides the best round, ``stop.patience`` and ``stop.score``: ``accuracy``, ``loss``,
+    ``auroc`` (for a table with two classes under ``data.prepare=auto``) or the name of a metric. With
+    ``own_`` before it, the score is that of the parties' own models. Null means the accuracy, or the loss for
+    a task without one. A personalised run without noise then monitors the own models.
+    """
     mode: Literal["max", "min"] | None = None
+    """Whether the monitored score is better when higher or lower.
+
+    Null follows the metric's ``higher_is_better``.
+    """
     samples: Count | Literal["all"] | None = None
+    """The most samples on which each party's model is scored.
+
+    Null scores all in a small run, and otherwise a fixed sample of half as many as the rounds train on. The
+    last round then takes all, if that adds at most a tenth to the run. The test scores always use all.
+    """
     estimate: bool | None = None
+    """Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at the end.
+
+    Null does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
+    """
     codec_noise: bool = True
+    """Whether a run under rotated 1-bit measures how far the codec's noise moves the loss."""
     function: Literal["python"] | FunctionName | None = None
+    """Your function that computes the scores in place of the built-in evaluation.
+
+    ``python`` is set when you pass it to ``train``.
+    """
     batch_size: Count | None = None
+    """The most samples in a batch that is scored. 1 suits test samples of unequal sizes.
+
+    Null means the batch size of training, or more for samples in memory.
+    """
 
 
 class CheckpointSection(Section):
-    """When checkpoints are written, and which are kept.
-
-    Attributes:
-        every: Write one after this many rounds, and at the end. None writes only the last and timed ones.
-        keep: How many of the newest checkpoints are kept.
-        best: Also keep the model of the best evaluated round; see ``evaluate.monitor``.
-        seconds: Also write one after a round once this many seconds have passed since the last. ``auto`` is
-            5 minutes, or longer if checkpoints would take over 5% of the time. None writes no timed ones.
-        frozen: Whether the run folder holds the frozen weights: once for all checkpoints, and in the final
-            model.
-        load_frozen: Whether a resume replaces frozen weights that differ from the stored ones, with a
-            warning. Otherwise such a resume is refused.
-    """
+    """When checkpoints are written, and which are kept."""
 
     every: Count | None = 10
+    """Write a checkpoint at this interval of rounds, and after the last round.
+
+    Null writes one only after the last round, and by ``checkpoint.seconds``. The best round's model is no
+    checkpoint, and follows ``checkpoint.best``.
+    """
     keep: Count = 3
+    """Number of most recent checkpoints to keep.
+
+    A checkpoint of ``checkpoint.seconds`` does not count, and is kept only while it is one of the two newest.
+    """
     best: bool = True
+    """Also keep the model of the best evaluated round, by ``evaluate.monitor``."""
     seconds: NotNegative | Literal["auto"] | None = "auto"
+    """Also write a checkpoint after a round once this many seconds have passed since the last one.
+
+    ``auto`` is 300, or longer if checkpoints would take over 5% of the time. Null writes no timed
+    checkpoints.
+    """
     frozen: bool = True
+    """Keep the frozen weights in the run folder: once for all checkpoints, and in the final model."""
     load_frozen: bool = False
+    """On a resume, replace frozen weights that differ from the stored ones, with a warning.
+
+    Otherwise such a resume is refused.
+    """
 
     def most_at_once(self, rounds: int) -> int:
         """Return how many checkpoints a run may have on disk, including the one being written."""
@@ -99,73 +119,104 @@ class CheckpointSection(Section):
 
 
 class Stop(Section):
-    """Early stopping.
-
-    Attributes:
-        accuracy: Stop at an evaluation with at least this accuracy.
-        loss: Stop at an evaluation with at most this loss.
-        score: Stop at an evaluation whose ``evaluate.monitor`` is at least this good.
-        patience: Stop after this many evaluations in a row without improvement.
-    """
+    """Early stopping."""
 
     accuracy: Share | None = None
+    """Stop when the test accuracy is at least this."""
     loss: float | None = None
+    """Stop when the test loss is at most this.
+
+    For a built-in model, a regression on a table of numbers then needs ``data.prepare``.
+    """
     score: float | None = None
+    """Stop when the score that ``evaluate.monitor`` names is at least this, or at most this if lower is
+    better.
+    """
     patience: Count | None = None
+    """Stop after this many consecutive evaluations without improvement in ``evaluate.monitor``.
+
+    Without that key, a new highest accuracy or a new lowest loss is an improvement. Only the loss counts if
+    ``stop.loss`` is the only target.
+    """
 
 
 class StudentSection(Section):
-    """A smaller ``model`` that is distilled from the trained one in ``steps`` steps, after the last round."""
+    """A smaller model that is distilled from the trained one after the last round."""
 
     model: Model
+    """The student, with the choices and keys of ``model``."""
     steps: Count = 1000
+    """Distillation steps, with the local optimiser and batch size, at the learning rate of the first round.
+    """
     temperature: Positive = 2.0
+    """Softmax temperature for distillation."""
 
 
 class Telemetry(Section):
-    """The progress output, reports and trackers of a run.
-
-    Attributes:
-        progress: Print a line for each round.
-        tensorboard: Write TensorBoard events. None does so if TensorBoard is installed.
-        report: Write a page of plots. None does so if matplotlib is installed.
-        mlflow: Log to MLflow.
-        wandb: Log to Weights & Biases.
-        audit: Each rank logs what it sends. None does so under ``data.local``.
-    """
+    """The progress output, reports and trackers of a run."""
 
     progress: bool = True
+    """Show progress on standard output of rank 0."""
     tensorboard: bool | None = None
+    """Write ``tensorboard/``. Null does so if TensorBoard is installed."""
     report: bool | None = None
+    """Write ``report.html`` and ``curves.png`` at the end. Null does so if matplotlib is installed."""
     mlflow: bool = False
+    """Also log each round's metrics to MLflow."""
     wandb: bool = False
+    """Also log each round's metrics to Weights & Biases."""
     audit: bool | None = None
+    """Audit log: each rank records what it sends in ``sent/RANK.jsonl``, which ``hpc-fl sites`` shows.
+
+    Null turns it on under ``data.local``.
+    """
 
 
 class Comm(Section):
-    """Communication between ranks.
-
-    Attributes:
-        transport: The library that runs the collectives. ``auto`` is ``torch`` under torchrun and for a
-            ProcessGroup, and otherwise ``mpi``. Horovod needs ``scripts/install_horovod.sh``.
-        threads: Threads per rank. None uses the cores available to the rank.
-        timeout: The longest wait in seconds. None waits for ever; a dead rank still ends the job.
-        servers: How many ranks, the last ones, host no party and each sum one shard of all updates.
-        balance: Move parties to faster ranks after a checkpoint.
-        move_parties: Divide each round's cohort among the ranks. None does so where it is known to be safe.
-            True also vouches that your own code keeps no state or data of a party in its process.
-        key: A file with a pre-shared key that every rank must prove to have.
-        interface: The network interface on which the torch transport listens if there are several hosts.
-    """
+    """Communication between ranks."""
 
     transport: Literal["auto", "mpi", "horovod", "torch"] = "auto"
+    """The library that runs the collectives.
+
+    ``torch`` is torch.distributed. ``auto`` is ``torch`` under torchrun and for a ProcessGroup, and otherwise
+    ``mpi``. ``horovod`` uses a Horovod over the same MPI, which ``scripts/install_horovod.sh`` installs.
+    """
     threads: Parts | None = None
+    """torch and OpenMP threads of each rank.
+
+    Null means ``OMP_NUM_THREADS`` if set, else the cores available to the rank divided by the ranks that
+    share them, or one where ``executor: auto`` finds that one is enough.
+    """
     timeout: Positive | None = None
+    """Timeout in seconds for any one wait, after which the run fails.
+
+    Null means the timeout of a given ``ProcessGroup``, else none. A rank that dies is noticed in any case.
+    """
     servers: Annotated[int, Field(ge=0)] = 0
+    """Parameter servers: this many ranks, the last ones and at most half, host no party and each sum one
+    shard of all updates.
+    """
     balance: bool = False
+    """Load balancing: after a checkpoint, move parties to faster ranks if that shortens a round by a tenth.
+
+    It needs a shared file system.
+    """
     move_parties: bool | None = None
+    """Whether each cohort is divided among the ranks.
+
+    Null divides it where that is known to be safe. ``true`` also divides it in runs with your own code, which
+    must then keep no state or data of a party in its process.
+    """
     key: Path | None = None
+    """Pre-shared-key authentication: a file of at least 16 bytes that every site has.
+
+    Ranks without it are rejected. A site can name its own copy in ``HPC_FL_KEY``.
+    """
     interface: str | None = None
+    """The network interface, such as ``ib0``, on which the torch transport listens if there are several
+    hosts. Null means ``GLOO_SOCKET_IFNAME``, else ``NCCL_SOCKET_IFNAME``, else the one that reaches the other
+    hosts.
+    """
 
 
 _DEVICES = "auto, cpu, cuda or cuda:N"
@@ -173,29 +224,42 @@ Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d+)?)$", description=_
 
 
 class Parallel(Section):
-    """Pipeline and tensor parallelism within a party. :mod:`hpc_fl.parallel.options` explains the other keys.
-
-    Attributes:
-        stages: The number of pipeline stages. None makes one for each device of the party.
-        party_ranks: How many consecutive ranks share one party's stages.
-        devices: The devices of each rank. None uses ``device``.
-        shards: How many consecutive devices share each layer of a stage.
-        microbatches: The number of parts of a batch. None aims at 25% idle time, if BatchNorm allows.
-        trace: Whether the stages replay a trace as a pipeline, or take turns in the model's own forward
-            pass. None takes the trace only if another setting is a pipeline's own.
-    """
+    """Pipeline and tensor parallelism within a party."""
 
     stages: Parts | None = None
+    """The number of stages, each a run of consecutive layers. Null means one for each device of the party."""
     party_ranks: Count = 1
+    """Number of consecutive ranks that share one party's model."""
     devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = Field(None, description=_DEVICES)
+    """The devices of each rank, which may repeat. ``auto`` and null assign the GPUs by local rank."""
     shards: Count = 1
+    """Tensor parallelism: the number of devices that share each layer of a stage."""
     microbatches: Parts | None = None
+    """Number of micro-batches into which the pipeline splits a batch.
+
+    Null takes enough for 25% idle time, if BatchNorm allows, or on a resume the stored number.
+    """
     schedule: Literal["fill_drain", "1f1b", "zero_bubble"] = "1f1b"
+    """The pipeline schedule: the order of the micro-batches' forward and backward passes."""
     checkpointing: Literal["never", "except_last", "always"] = "never"
+    """Activation checkpointing: the micro-batches whose activations are recomputed instead of stored."""
     balance: Literal["time", "parameters", "memory", "layers"] = "time"
+    """The cost that is balanced over the stages.
+
+    ``time`` is measured, and means ``memory`` without a trace.
+    """
     cuts: tuple[str, ...] = ()
+    """Manual split, instead of ``balance``: the first module of each stage after the first."""
     deferred_batchnorm: bool = True
+    """Update BatchNorm's running statistics once per batch, as without a pipeline.
+
+    False updates them once per micro-batch.
+    """
     trace: bool | None = None
+    """Whether the stages replay a trace as a pipeline, or take turns in the model's own forward pass.
+
+    Null takes a trace only if another setting is a pipeline's own, or on a resume the stored choice.
+    """
 
     @property
     def total(self) -> int:
@@ -237,42 +301,102 @@ class RunSchema(Section):
     """The keys of a run with their defaults, and the values derived from them.
 
     :class:`hpc_fl.config.Config` adds the checks across sections.
-
-    Attributes:
-        parties: The number of parties (clients).
-        accept: The cases in which the run continues, although it would refuse them by default.
-        pythonpath: The folder in which the user's modules are looked up first.
     """
 
     name: Annotated[Text, Field(pattern=r"^[\w.+-]+$", description="letters, digits and _.+-")] = "digits"
+    """Name of the run; its folder is ``runs/NAME-DATE-TIME``."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    """Seed of the initial parameters, partition, cohorts, sample order, dropout and synthetic data.
+
+    Privacy noise never depends on it.
+    """
     rounds: Annotated[int, Field(ge=1, le=MOST_ROUNDS)] = 30
+    """Total number of communication rounds, including those before a resume."""
     max_failed_rounds: Count | None = 3
+    """End the run, with a checkpoint and exit code 1, after this many consecutive rounds in which no update
+    counted, or once a party's update or loss was not finite in this many of its rounds in a row. Simulated
+    attacks, differential privacy and ``accept: [non_finite_parties]`` exempt a run from the second rule. Null
+    turns both rules off.
+    """
     stop: Stop | None = None
+    """Early stopping, which is checked at every evaluation.
+
+    The run then ends normally, with a checkpoint, a report and exit code 0. The summary and ``reached`` in
+    the last record give the reason. Resume with a higher target or more patience to continue.
+    """
     parties: Population = 10
+    """Number of parties (clients).
+
+    It must fit the data. Under ``data.local``, and if the data name them, the parties are counted instead. So
+    are several files or groups, unless this key or ``partition`` is set.
+    """
     data: Data = Digits()
+    """The data set."""
     partition: Partition = Dirichlet()
+    """How the training samples are divided among the parties (IID or non-IID)."""
     model: Model = Cnn()
+    """The model. A built-in one takes its input shape and its number of outputs from the data.
+
+    A regression has one output.
+    """
     training: Training = Training()
+    """A party's local training in one round."""
     parallel: Parallel = Parallel()
+    """Pipeline parallelism and tensor parallelism within a party."""
     cohort: Cohort = All()
+    """Client selection: which parties take part in a round.
+
+    Random cohorts are drawn from the seed and the round number, identically on every rank, except for
+    ``poisson`` with noise. ``clustered``, ``norm``, ``lazy`` and ``ornstein_uhlenbeck`` do not work with
+    SCAFFOLD, FedNova, FedDyn, ADMM or EASGD.
+    """
     strategy: Strategy = FedAvg()
+    """The federated algorithm."""
     exchange: ExchangeSection = ExchangeSection()
+    """Compression, aggregation and communication of updates."""
     privacy: Budget = Budget()
+    """The differential privacy budget, for runs with ``training.dp`` or with noise in
+    ``exchange.transforms``.
+    """
     accept: Entries = ()
+    """The cases in which the run continues, although it refuses them by default.
+
+    The list may change when you resume. Under ``data.local``, each site must list the run's entries itself,
+    and its policy can forbid them. A run that release 0.10.0 or an earlier one began resumes without entries,
+    unless absent sites leave fewer than three. Its ``config.yaml`` does not gain them, so a new run from that
+    file needs them.
+    """
     pace: Pace | None = None
+    """Synchronisation mode.
+
+    Null means asynchronous with ``fedasync`` and ``fedbuff``, and otherwise synchronous.
+    """
     simulate: Simulate | None = None
+    """Virtual time and simulated attacks. Null keeps the run in real time."""
     student: StudentSection | None = None
+    """Knowledge distillation of the final model into a smaller one."""
     evaluate: Evaluate = Evaluate()
+    """When and how the model is evaluated."""
     checkpoint: CheckpointSection = CheckpointSection()
+    """When checkpoints are written, and which are kept."""
     telemetry: Telemetry = Telemetry()
+    """Progress output, reports and experiment trackers."""
     comm: Comm = Comm()
+    """Transport, threads, timeouts, parameter servers and authentication."""
     elastic: Elastic = Elastic()
+    """Fault tolerance. Setting one of its keys in a run that is not elastic is an error."""
     device: Device = "auto"
+    """``auto`` takes a GPU (local rank modulo the number of GPUs) where torch finds one, and otherwise the
+    CPU.
+    """
     deterministic: bool = True
+    """On a GPU, cuDNN takes only algorithms that repeat exactly. ``false`` takes the fastest."""
     trace: bool = False
+    """Write a timeline of every rank."""
     runs: Path = Path("runs")
+    """The directory in which new run folders are created."""
     pythonpath: Annotated[Path, AfterValidator(Path.absolute)] | None = None
+    """The folder in which your modules are looked up first. In a YAML file, it is relative to that file."""
 
     @field_validator("exchange")
     @classmethod

@@ -22,7 +22,11 @@ from hpc_fl.core.limits import LARGEST_INTEGER
 
 
 class Section(BaseModel):
-    """A frozen part of a configuration; unknown keys are refused."""
+    """A frozen part of a configuration; unknown keys are refused.
+
+    The docstring below a field is the key's meaning, and a component's docstring is the component's. The
+    tables of docs/reference/configuration.md are generated from them.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
@@ -79,7 +83,9 @@ class Custom(Named):
     """A component from the user's own code: ``name: package.module:function``, called with ``args``."""
 
     name: FunctionName
+    """Your function or class."""
     args: dict[str, AnyValue] = {}
+    """Its keyword arguments."""
 
 
 def one_of(default: str, *sections: type[Named]) -> Any:

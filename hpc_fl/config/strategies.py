@@ -24,7 +24,9 @@ class StrategySection(Named):
 
 
 class CustomStrategy(Custom, StrategySection):
-    """An algorithm from the user's own code."""
+    """A subclass of ``hpc_fl.strategies.Strategy`` or, with a topology, of ``Decentralised``, or a function
+    that makes one.
+    """
 
 
 def _section(kind: type[Any]) -> Any:

@@ -81,16 +81,21 @@ class StrategySpec:
 
 @dataclass(frozen=True, kw_only=True)
 class GlobalModelSpec(StrategySpec):
-    """The base specification of strategies with a global model. ``weighting`` sets the parties' weights."""
+    """The base specification of strategies with a global model."""
 
     weighting: Weighting = "samples"
+    """Weight of a party in the mean: its samples, its labelled tokens, equal, or a given number.
+
+    Numbers are listed in the order of the parties, or mapped to from the parties' names or ids.
+    """
 
 
 @dataclass(frozen=True)
 class FedAvgSpec(GlobalModelSpec):
-    """Federated averaging."""
+    """Federated averaging (FedAvg)."""
 
     lr: Positive = 1.0
+    """Server learning rate; 1 is plain averaging."""
 
     name = "fedavg"
     made_by = "fedavg:FedAvg"
@@ -101,10 +106,12 @@ class FedAvgSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class FedAvgMSpec(GlobalModelSpec):
-    """Federated averaging with server momentum."""
+    """FedAvg with server momentum."""
 
     lr: Positive = 1.0
+    """Server learning rate; 1 is plain averaging."""
     momentum: Fraction = 0.9
+    """Server momentum."""
 
     name = "fedavgm"
     made_by = "fedavgm:FedAvgM"
@@ -114,13 +121,18 @@ class FedAvgMSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class DiLoCoSpec(FedAvgMSpec):
-    """DiLoCo: many local steps, then an outer Nesterov step. The model may be streamed in fragments."""
+    """DiLoCo: many local steps with a persistent local optimiser, then an outer Nesterov step."""
 
     lr: Positive = 0.7
+    """Outer learning rate."""
     nesterov: bool = True
+    """Use Nesterov momentum. False takes the server step of ``fedavgm``."""
     fragments: Count = 1
+    """Streaming DiLoCo: send the model in this many fragments of whole parameters, spread over the round."""
     delay: NonNegativeInt = 0
+    """Apply a fragment's result this many local steps after it was sent. Training continues meanwhile."""
     blend: Fraction = 0.0
+    """Weight of a party's own values when a fragment's result is merged into its model."""
 
     name = "diloco"
     made_by = "diloco:DiLoCo"
@@ -130,9 +142,10 @@ class DiLoCoSpec(FedAvgMSpec):
 
 @dataclass(frozen=True)
 class FedProxSpec(FedAvgSpec):
-    """Federated averaging with a proximal term in the local loss."""
+    """FedProx: FedAvg with a proximal term in the local loss."""
 
     mu: NotNegative = 0.01
+    """Strength of the proximal term. 0 is FedAvg."""
 
     name = "fedprox"
     made_by = "fedprox:FedProx"
@@ -142,9 +155,12 @@ class FedProxSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class ScaffoldSpec(FedAvgSpec):
-    """SCAFFOLD: control variates correct client drift, at twice the bytes."""
+    """SCAFFOLD: control variates correct client drift on non-IID data, at twice the bytes."""
 
     option: Literal[1, 2] | None = None
+    """The paper's rule for the control variate. 1 takes the full local gradient, in another pass over the
+    data. 2 estimates it from the update of local SGD. Null means 2 with SGD, and otherwise 1.
+    """
 
     name = "scaffold"
     made_by = "scaffold:Scaffold"
@@ -175,6 +191,7 @@ class FedDynSpec(GlobalModelSpec):
     """FedDyn: dynamic regularisation aligns the local optima with the global one."""
 
     alpha: Positive = 0.1
+    """Strength of the regulariser."""
 
     name = "feddyn"
     made_by = "feddyn:FedDyn"
@@ -185,10 +202,12 @@ class FedDynSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class AdmmSpec(GlobalModelSpec):
-    """Consensus ADMM, with an optional lasso penalty."""
+    """Consensus ADMM."""
 
     rho: Positive = 0.1
+    """Penalty parameter of the augmented Lagrangian."""
     l1: NotNegative = 0.0
+    """L1 (lasso) penalty on all parameters."""
 
     name = "admm"
     made_by = "admm:ADMM"
@@ -201,9 +220,10 @@ class AdmmSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class EasgdSpec(GlobalModelSpec):
-    """Elastic averaging: each party keeps its own model, which is pulled towards the global model."""
+    """Elastic averaging SGD: each party keeps its own model, which is pulled towards the global model."""
 
     rho: Positive = 1.0
+    """Strength of the elastic pull."""
 
     name = "easgd"
     made_by = "easgd:EASGD"
@@ -215,9 +235,10 @@ class EasgdSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class EnsembleSpec(GlobalModelSpec):
-    """An ensemble of the parties' models, whose outputs are averaged or vote."""
+    """Each party trains its own model, and the models predict as an ensemble. ``weighting`` has no effect."""
 
     combine: Literal["mean", "vote"] = "mean"
+    """Average the members' outputs, or take a majority vote."""
 
     name = "ensemble"
     made_by = "ensemble:Ensemble"
@@ -229,11 +250,20 @@ class EnsembleSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class DistilSpec(FedAvgSpec):
-    """Federated averaging followed by distillation from the parties' models."""
+    """Ensemble distillation (FedDF): after averaging, the global model is distilled from the parties' models.
+
+    ``weighting`` also weights these teachers.
+    """
 
     steps: Count = 100
+    """Distillation steps per round, with ``training.optimizer`` and ``training.batch_size``."""
     temperature: Positive = 1.0
+    """Softmax temperature. Above 1 it softens the teachers' probabilities."""
     shared: str | None = None
+    """Files (``.npy``, or ``.npz`` with ``x``) of unlabelled public samples that all ranks have.
+
+    Null means the parties' own samples.
+    """
 
     name = "distil"
     made_by = "distil:Distil"
@@ -246,9 +276,11 @@ class DistilSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class DittoSpec(FedAvgSpec):
-    """Ditto: federated averaging, plus a personalised model for each party."""
+    """Ditto: each party also trains a personalised model."""
 
     mu: NotNegative = 0.1
+    """Strength of the pull of a personalised model towards the global model. 0 trains it on local data alone.
+    """
 
     name = "ditto"
     made_by = "ditto:Ditto"
@@ -262,11 +294,14 @@ class DittoSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class FedSgdSpec(GlobalModelSpec):
-    """One gradient a round: synchronous SGD."""
+    """FedSGD (synchronous SGD): each party sends one gradient per round."""
 
     lr: Positive = 0.1
+    """Server learning rate."""
     momentum: Fraction = 0.0
+    """Momentum."""
     weight_decay: NotNegative = 0.0
+    """L2 weight decay, added to the mean gradient."""
 
     name = "fedsgd"
     made_by = "fedsgd:FedSGD"
@@ -280,10 +315,12 @@ Ages = Literal["constant", "hinge", "polynomial"]
 
 @dataclass(frozen=True)
 class FedAsyncSpec(GlobalModelSpec):
-    """Asynchronous: each arrival pulls the model towards its own."""
+    """FedAsync (Xie et al., 2019): each arriving update makes a new version of the model."""
 
     alpha: Share = 0.6
+    """Mixing weight of an update with staleness 0."""
     staleness: Ages = "polynomial"
+    """The function that discounts an update by its staleness."""
 
     name = "fedasync"
     made_by = "fedasync:FedAsync"
@@ -294,12 +331,16 @@ class FedAsyncSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class FedBuffSpec(GlobalModelSpec):
-    """Asynchronous: every ``buffer`` arrivals make a version of the model."""
+    """FedBuff (Nguyen et al., AISTATS 2022): buffered asynchronous aggregation."""
 
     buffer: Population = 8
+    """Number of arrivals per server step. It may exceed the number of parties."""
     lr: Positive = 1.0
+    """Server learning rate."""
     staleness: Ages = "polynomial"
+    """The function that discounts an update by its staleness."""
     compensate: NotNegative = 0.0
+    """Strength of DC-ASGD's correction of stale updates. 0 turns it off."""
 
     name = "fedbuff"
     made_by = "fedbuff:FedBuff"
@@ -310,11 +351,14 @@ class FedBuffSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class AdaptiveSpec(GlobalModelSpec):
-    """An adaptive server optimiser. ``tau`` bounds how much a small second moment can enlarge a step."""
+    """The base specification of adaptive server optimisers."""
 
     lr: Positive = 0.01
+    """Server learning rate."""
     beta1: Fraction = 0.9
+    """Momentum of the mean update."""
     tau: Positive = 1e-3
+    """Adaptivity: the constant that is added to the square root of the second moment."""
 
     family = "averaging"
     any_local_steps = True
@@ -322,7 +366,7 @@ class AdaptiveSpec(GlobalModelSpec):
 
 @dataclass(frozen=True)
 class FedAdagradSpec(AdaptiveSpec):
-    """Adaptive server optimiser: sum of squares."""
+    """FedAdagrad: Adagrad as the server optimiser."""
 
     beta1: Fraction = 0.0
 
@@ -332,9 +376,10 @@ class FedAdagradSpec(AdaptiveSpec):
 
 @dataclass(frozen=True)
 class FedAdamSpec(AdaptiveSpec):
-    """Adaptive server optimiser: exponential mean of squares."""
+    """FedAdam: Adam as the server optimiser."""
 
     beta2: Fraction = 0.99
+    """Decay rate of the second moment."""
 
     name = "fedadam"
     made_by = "fedopt:FedAdam"
@@ -343,9 +388,10 @@ class FedAdamSpec(AdaptiveSpec):
 
 @dataclass(frozen=True)
 class FedYogiSpec(AdaptiveSpec):
-    """Adaptive server optimiser: additive change of squares."""
+    """FedYogi: Yogi as the server optimiser."""
 
     beta2: Fraction = 0.99
+    """Decay rate of the second moment."""
 
     name = "fedyogi"
     made_by = "fedopt:FedYogi"
@@ -361,9 +407,13 @@ class GossipSpec(StrategySpec):
 
 @dataclass(frozen=True)
 class DpsgdSpec(GossipSpec):
-    """Train, then mix with the neighbours; ``overlap``: mix while training."""
+    """Decentralised parallel SGD (D-PSGD). Like every gossip strategy, it needs ``exchange.topology``."""
 
     overlap: bool = False
+    """Mix the models from the start of the round while the parties train.
+
+    It takes one more buffer per party.
+    """
 
     name = "dpsgd"
     made_by = "dpsgd:DPSGD"
@@ -371,7 +421,7 @@ class DpsgdSpec(GossipSpec):
 
 
 class SgpSpec(GossipSpec):
-    """Stochastic gradient push: for directed graphs of any kind."""
+    """Stochastic gradient push (push-sum): gossip over any directed graph."""
 
     name = "sgp"
     made_by = "sgp:SGP"
@@ -379,7 +429,7 @@ class SgpSpec(GossipSpec):
 
 
 class D2Spec(GossipSpec):
-    """Exact diffusion: gossip that is not biased by non-IID data."""
+    """D² (exact diffusion): gossip that non-IID data do not bias. The topology must be undirected."""
 
     name = "d2"
     made_by = "d2:D2"
@@ -388,7 +438,10 @@ class D2Spec(GossipSpec):
 
 
 class GradientTrackingSpec(GossipSpec):
-    """Every party follows an estimate of the mean gradient; twice the bytes."""
+    """Gossip with gradient tracking.
+
+    Two buffers are sent: the model and the estimate of the mean gradient.
+    """
 
     name = "gradient_tracking"
     made_by = "gradient_tracking:GradientTracking"
@@ -398,10 +451,12 @@ class GradientTrackingSpec(GossipSpec):
 
 @dataclass(frozen=True)
 class QuasiGlobalSpec(GossipSpec):
-    """Gossip with quasi-global momentum, which replaces the local optimiser's momentum."""
+    """Gossip with quasi-global momentum. It replaces the local optimiser's momentum, which must be 0."""
 
     momentum: Fraction = 0.9
+    """Weight of the momentum buffer in local steps (beta)."""
     decay: Fraction = 0.9
+    """Decay of the momentum buffer per round (mu). The paper sets it equal to beta."""
 
     name = "quasi_global"
     made_by = "quasi_global:QuasiGlobal"
@@ -411,11 +466,14 @@ class QuasiGlobalSpec(GossipSpec):
 
 @dataclass(frozen=True)
 class NoLoCoSpec(GossipSpec):
-    """DiLoCo by gossip: many local steps, then an outer step on the neighbours' mean."""
+    """NoLoCo: DiLoCo by gossip. Two buffers are sent: the model and the local update."""
 
     lr: Positive = 0.7
+    """Outer learning rate."""
     momentum: Fraction = 0.5
+    """Outer momentum."""
     pull: Positive = 1.0
+    """Strength of the pull towards the neighbours' mean."""
 
     name = "noloco"
     made_by = "noloco:NoLoCo"
@@ -423,7 +481,7 @@ class NoLoCoSpec(GossipSpec):
 
 
 class AdpsgdSpec(GossipSpec):
-    """Average with one neighbour at a time, in no order; one party a rank."""
+    """Asynchronous gossip (AD-PSGD). It needs one party per rank and a static undirected topology."""
 
     name = "adpsgd"
     made_by = "adpsgd:ADPSGD"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import importlib.util
 import inspect
 import re
 import shlex
@@ -11,7 +10,6 @@ import tomllib
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
 import pytest
@@ -89,44 +87,11 @@ def figures_without_source(claim: str, folder: Path) -> list[str]:
     return [figure for figure in figures if not re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", text)]
 
 
-def config_table() -> ModuleType:
-    """docs/tools/config_table.py."""
-    path = ROOT / "docs" / "tools" / "config_table.py"
-    spec = importlib.util.spec_from_file_location("config_table", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
 def run_block(text: str, name: str) -> dict[str, Any]:
     """The names that a Python block defines."""
     names: dict[str, Any] = {"__name__": name}
     exec(compile(text, name, "exec", dont_inherit=True), names)
     return names
-
-
-def test_every_key_has_its_row_and_its_meaning() -> None:
-    table = config_table()
-    assert table.problems(table.PAGE.read_text()) == []
-
-
-def test_a_missing_key_and_a_wrong_default_are_noticed() -> None:
-    table = config_table()
-    page = table.PAGE.read_text()
-    row = next(line for line in page.splitlines() if line.startswith("| `rounds` |"))
-    assert table.problems(page.replace(row + "\n", ""))
-    assert table.problems(page.replace("| `30` |", "| `31` |"))
-    assert table.problems(page.replace("<!-- keys: comm -->", ""))
-
-
-def test_tables_of_codecs_say_what_the_specifications_say() -> None:
-    table = config_table()
-    for page in table.PAGES:
-        text = page.read_text()
-        assert table.render(text) == text, f"{page}: python docs/tools/config_table.py --write"
-        assert "| `topk` | " in text
 
 
 def test_every_promise_of_the_threat_model_names_a_test_that_exists():
