@@ -340,6 +340,7 @@ class From14(Migration):
         _add_missing(tree, pythonpath=None)
         tree.update(with_current_names(tree))
         _cap_integers(tree)
+        _name_fixed_blocks(tree)
         if isinstance(data := tree.get("data"), dict) and data.get("name") in ("files", "text"):
             _add_missing(data, encoding=None)
         # The user's functions got converted batches unless the key was set.
@@ -413,6 +414,17 @@ def _cap_integers(section: Tree) -> None:
             _cap_integers(value)
         elif isinstance(value, int) and value > LARGEST_INTEGER:
             section[key] = LARGEST_INTEGER
+
+
+def _name_fixed_blocks(tree: Tree) -> None:
+    """Replace the ``block: 512`` that ``qsgd`` stored by the block that its nearest rounding has used."""
+    exchange = tree.get("exchange")
+    codec = exchange.get("codec") if isinstance(exchange, dict) else None
+    for section in (codec, codec.get("values") if isinstance(codec, dict) else None):
+        if not isinstance(section, dict) or section.get("name") != "qsgd":
+            continue
+        if section.get("block") == 512 and section.get("rounding") in ("nearest", "adaptive"):
+            section["block"] = 256 if section.get("width") == 2 else 64
 
 
 def _add_missing(section: Any, **keys: Any) -> None:

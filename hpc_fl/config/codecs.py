@@ -73,9 +73,12 @@ class CodecSection(Named):
         if any(isinstance(part, CodecSection) and part.rotates for part in self.options().values()):
             raise ValueError("values.block: got 'auto', but a chain does not rotate. Give a number or null.")
         try:
-            _ = self.spec  # refuses options that do not go together
+            spec = self.spec  # refuses options that do not go together
         except CodecError as error:
             raise ValueError(str(error)) from error
+        if isinstance(spec, specs.QsgdSpec):
+            # Nearest rounding has replaced the default by its fixed block. An unset key stays unset.
+            vars(self)["block"] = spec.block
         return self
 
     def options(self) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
+from hpc_fl.compression.nearest_blocks import nearest_block
 from hpc_fl.config.scopes import SCOPES, leaves
 from hpc_fl.errors import ConfigError
 
@@ -102,6 +103,8 @@ def _apply(
             removed = {leaf: old_value for leaf, old_value in before.items() if leaf not in after}
             removed_by_override.setdefault(f"{key}={value}", {}).update(removed)
 
+    _drop_blocks_of_other_widths(tree, [key for key, _ in overrides])
+
     # Warn only of the keys that no later override has set again.
     final = leaves(tree)
     warnings = []
@@ -115,3 +118,16 @@ def _apply(
         if dropped:
             warnings.append(f"{override} drops {', '.join(dropped)}. To keep a key, set it after the name.")
     return tree, warnings
+
+
+def _drop_blocks_of_other_widths(tree: Tree, keys: Collection[str]) -> None:
+    """Drop the fixed ``block`` that a written configuration names, if overridden ``keys`` set its width."""
+    exchange = tree.get("exchange")
+    codec = exchange.get("codec") if isinstance(exchange, dict) else None
+    values = codec.get("values") if isinstance(codec, dict) else None
+    for path, section in (("exchange.codec", codec), ("exchange.codec.values", values)):
+        if not isinstance(section, dict) or f"{path}.width" not in keys or f"{path}.block" in keys:
+            continue
+        has_fixed_block = section.get("block") in (nearest_block(2), nearest_block(4))
+        if has_fixed_block and section.get("rounding") in ("nearest", "adaptive"):
+            del section["block"]

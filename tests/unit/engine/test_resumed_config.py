@@ -37,7 +37,7 @@ def stored(folder, *settings):
         (["exchange.codec=onebit", RING], ["exchange.codec.block=128"]),
         (["exchange.codec=topk", RING], ["exchange.codec.ratio=0.01", "exchange.gossip.method=choco"]),
         (["exchange.codec=topk"], ["exchange.codec.ratio=0.3"]),
-        (["exchange.codec=fourbit"], ["exchange.codec={name: qsgd, width: 4, rounding: nearest, block: 64}"]),
+        (["exchange.codec=qsgd"], ["exchange.codec.rounding=nearest", "exchange.codec.width=2"]),
         ([CLIP % ""], [CLIP % ", quantile: 0.3"]),
         (["training.dp.multiplier=1", "data={name: npz, path: own.npz}"], ["partition=dirichlet"]),
         ([], ["rounds=77", "checkpoint.keep=7", "evaluate.every=3"]),

@@ -1,4 +1,4 @@
-"""The manual's tables of keys and of codecs are those that docs/tools/config_table.py writes from the code."""
+"""The manual's tables of keys and codecs are those that docs/tools/config_table.py writes from the code."""
 
 import re
 import runpy

@@ -110,8 +110,8 @@ def test_commands_are_understood() -> None:
         group.commands[name].make_context(name, words)  # raises for an option that is not there
 
 
-FOUR_BITS = {"name": "qsgd", "width": 4, "block": 512, "rounding": "nearest"}
-"""What the shorthand `fourbit` stood for when it was released."""
+FOUR_BITS = {"name": "qsgd", "width": 4, "block": 64, "rounding": "nearest"}
+"""What the shorthand `fourbit` stood for when it was released, although its configurations said 512."""
 
 
 def lost(given: Any, kept: Any, path: str = "") -> Iterator[str]:
