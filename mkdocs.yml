@@ -41,7 +41,7 @@ plugins:
             filters: ["!^_"]
             merge_init_into_class: true
             separate_signature: true
-            show_root_toc_entry: false
+            show_root_heading: true
             show_signature_annotations: true
             show_source: false
 
@@ -105,34 +105,16 @@ nav:
       - reference/disclosure.md
       - reference/cli.md
       - API:
-          - hpc_fl: reference/api/hpc_fl.md
-          - hpc_fl.config: reference/api/hpc_fl.config.md
-          - hpc_fl.data: reference/api/hpc_fl.data.md
-          - hpc_fl.tables: reference/api/hpc_fl.tables.md
-          - hpc_fl.models: reference/api/hpc_fl.models.md
-          - hpc_fl.strategies: reference/api/hpc_fl.strategies.md
-          - hpc_fl.compression: reference/api/hpc_fl.compression.md
-          - hpc_fl.collectives: reference/api/hpc_fl.collectives.md
-          - hpc_fl.gossip: reference/api/hpc_fl.gossip.md
-          - hpc_fl.gossip.topology: reference/api/hpc_fl.gossip.topology.md
-          - hpc_fl.optimizers: reference/api/hpc_fl.optimizers.md
-          - hpc_fl.optimizers.diloco: reference/api/hpc_fl.optimizers.diloco.md
-          - hpc_fl.parallel: reference/api/hpc_fl.parallel.md
-          - hpc_fl.ddp: reference/api/hpc_fl.ddp.md
-          - hpc_fl.integrations: reference/api/hpc_fl.integrations.md
-          - hpc_fl.integrations.transformers: reference/api/hpc_fl.integrations.transformers.md
-          - hpc_fl.integrations.lightning: reference/api/hpc_fl.integrations.lightning.md
-          - hpc_fl.integrations.accelerate: reference/api/hpc_fl.integrations.accelerate.md
-          - hpc_fl.horovod: reference/api/hpc_fl.horovod.md
-          - hpc_fl.exchange: reference/api/hpc_fl.exchange.md
-          - hpc_fl.privacy: reference/api/hpc_fl.privacy.md
-          - hpc_fl.sites.policy: reference/api/hpc_fl.sites.policy.md
-          - hpc_fl.exchange.robust: reference/api/hpc_fl.exchange.robust.md
-          - hpc_fl.engine.rounds: reference/api/hpc_fl.engine.rounds.md
-          - hpc_fl.checkpoint: reference/api/hpc_fl.checkpoint.md
-          - hpc_fl.core.telemetry: reference/api/hpc_fl.core.telemetry.md
-          - hpc_fl.comm: reference/api/hpc_fl.comm.md
-          - hpc_fl.compression.backends: reference/api/hpc_fl.compression.backends.md
+          - reference/api/train.md
+          - reference/api/data.md
+          - reference/api/models.md
+          - reference/api/strategies.md
+          - reference/api/compression.md
+          - reference/api/gossip.md
+          - reference/api/scripts.md
+          - reference/api/horovod.md
+          - reference/api/privacy.md
+          - reference/api/errors.md
   - Development:
       - changelog.md
       - contributing.md

@@ -6,9 +6,11 @@ hooks add the Markdown files of the root and of benchmarks/ to the site, and tra
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +23,9 @@ from hpc_fl.bench import BENCHMARKS
 from hpc_fl.cli import app
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+API: Final = Path(__file__).with_name("api.toml")
+_SOURCES: Final = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("hpc_fl/**/*.py")}
+"""The package's files. A look-up in this set is case-sensitive on every file system."""
 _REPORTS: Final = sorted(ROOT.joinpath("benchmarks").rglob("*.md"))
 ROOT_PAGES: Final = {
     "README.md": "index.md",
@@ -36,10 +41,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the root's pages, the generated references, and the linked source files."""
     pages = {uri: (ROOT / name).read_text() for name, uri in ROOT_PAGES.items()}
     pages["reference/cli.md"] = cli_reference()
-    for package, uri in _api_pages(config["nav"]):
-        # DiLoCo's methods are those of a base class that is not public.
-        options = "    options: {inherited_members: true}\n" if package == "hpc_fl.optimizers" else ""
-        pages[uri] = f"# `{package}`\n\n::: {package}\n{options}"
+    for name, page in tomllib.loads(API.read_text()).items():
+        pages[f"reference/api/{name}.md"] = api_page(page["title"], page["names"])
     for uri, text in pages.items():
         files.append(File.generated(config, uri, content=text))
     targets = {
@@ -76,14 +79,23 @@ def _uri(target: str) -> str:
     return ROOT_PAGES.get(target, f"source/{target}.txt")
 
 
-def _api_pages(nav: Any) -> Iterator[tuple[str, str]]:
-    """Yield (package, page) for each entry of the navigation under ``reference/api``."""
-    if isinstance(nav, str):
-        if nav.startswith("reference/api/"):
-            yield posixpath.basename(nav).removesuffix(".md"), nav
-        return
-    for entry in nav.values() if isinstance(nav, dict) else nav:
-        yield from _api_pages(entry)
+def api_page(title: str, names: Mapping[str, Sequence[str]]) -> str:
+    """Return a page of the API reference, with a section for each of the ``names`` by module."""
+    sections = [f"# {title}\n"]
+    for module, members in names.items():
+        for name in members:
+            path = f"{module}.{name}"
+            options: dict[str, object] = {"heading": path, "toc_label": name}
+            if (
+                module == "hpc_fl.optimizers"
+            ):  # DiLoCo's methods are those of a base class that is not public.
+                options["inherited_members"] = True
+            if (
+                path.replace(".", "/") + ".py" in _SOURCES
+            ):  # The function's module has its name, and hides it.
+                path += f".{name}"
+            sections.append(f"::: {path}\n    options: {json.dumps(options)}\n")
+    return "\n".join(sections)
 
 
 def cli_reference() -> str:

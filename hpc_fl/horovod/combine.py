@@ -25,7 +25,15 @@ class Op(IntEnum):
     Product = 5
 
 
-Average, Sum, Adasum, Min, Max, Product = Op
+Average: Final = Op.Average
+"""The ``op`` that averages over the ranks."""
+Sum: Final = Op.Sum
+"""The ``op`` that sums over the ranks."""
+Adasum: Final = Op.Adasum
+"""The ``op`` of adaptive summation, which adds orthogonal tensors and averages parallel ones."""
+Min: Final = Op.Min
+Max: Final = Op.Max
+Product: Final = Op.Product
 _OTHERS: Final[dict[Op, ReduceOp]] = {Min: "min", Max: "max", Product: "prod"}
 WIDER: Final = {torch.float16: torch.float32, torch.bfloat16: torch.float32, torch.bool: torch.uint8}
 """The dtypes that are reduced in a wider dtype and converted back once."""

@@ -1,6 +1,6 @@
 """Write what a release offered into tests/released/COMMIT: `python tests/released/write.py COMMIT [RUNS]`.
 
-interface.pyi        packages as classes, their dots doubled: what the API reference, guides and examples name
+interface.pyi        packages as classes, their dots doubled: the names of docs/tools/api.toml
 commands.txt         command lines with every option, and those of the documentation
 configurations.yaml  every key and every value, and the files of configs/
 train.sbatch         the job script that users copy
@@ -11,12 +11,12 @@ runs.tar.gz          the contents of the folder RUNS, if that is given
 import ast
 import gzip
 import os
-import re
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -24,27 +24,22 @@ from typing import Any, Final
 import griffe
 
 HERE: Final = Path(__file__).resolve().parent
-_IMPORTS: Final = re.compile(r"^from (hpc_fl[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
-_MENTIONS: Final = re.compile(r"\bhpc_fl(?:\.\w+)+")
-_API_PAGES: Final = re.compile(r"reference/api/(\S+)\.md")
+API: Final = Path("docs/tools/api.toml")
 
 
 def offered(root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the (module, name) pairs that the manual of the release at `root` shows."""
-    for module in _API_PAGES.findall(root.joinpath("mkdocs.yml").read_text()):
-        path = root / module.replace(".", "/")
-        source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-        for node in ast.walk(ast.parse(source.read_text())):
-            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
-                yield from ((module, name) for name in ast.literal_eval(node.value))
-    for path in sorted([root / "README.md", *root.joinpath("docs").rglob("*.*")]):
-        if path.suffix in (".md", ".py") and path.parent.name != "tools":
-            text = path.read_text()
-            for module, names in _IMPORTS.findall(text):
-                yield from ((module, name) for name in re.findall(r"\w+", names) if name != "as")
-            for mention in _MENTIONS.findall(text):  # Each part may be the name, and those before it its module.
-                parts = mention.split(".")
-                yield from ((".".join(parts[:end]), parts[end]) for end in range(1, len(parts)))
+    """Yield the (module, name) pairs of the API reference of the release at `root`."""
+    for page in tomllib.loads(root.joinpath(API).read_text()).values():
+        for module, names in page["names"].items():
+            yield from ((module, name) for name in names)
+
+
+def definition_of(package: Any, module: str, name: str) -> Any:
+    """Return griffe's object for a name that `module` offers."""
+    definition = package[f"{module}.{name}".removeprefix("hpc_fl.")]
+    if definition.is_module:  # The function's module has its name, and hides it.
+        definition = definition[name]
+    return definition.final_target if definition.is_alias else definition
 
 
 def interface(root: Path) -> str:
@@ -56,14 +51,7 @@ def interface(root: Path) -> str:
     previous_module = ""
     described = set[str]()
     for module, name in sorted(set(offered(root))):
-        try:
-            definition = package[f"{module}.{name}".removeprefix("hpc_fl.")]
-            is_member = not definition.parent.is_module
-            definition = definition.final_target if definition.is_alias else definition
-        except (KeyError, griffe.AliasResolutionError):
-            continue  # of another package, or a word of the text
-        if definition.is_module or is_member:
-            continue
+        definition = definition_of(package, module, name)
         if module != previous_module:
             lines.append(f"class {module.replace('.', '__')}:")
         previous_module = module
@@ -143,7 +131,8 @@ def main(commit: str, runs: str | None = None) -> None:
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(root / "docs" / "examples", folder / "examples", ignore=ignored)
         shutil.copy(root / "slurm" / "train.sbatch", folder)
-        folder.joinpath("interface.pyi").write_text(interface(root))
+        if root.joinpath(API).exists():  # Releases before 0.11.0 had no such list.
+            folder.joinpath("interface.pyi").write_text(interface(root))
         # The release itself says what it takes.
         command = [sys.executable, str(HERE / "write_settings.py"), str(folder)]
         subprocess.run(command, cwd=root, check=True, env=os.environ | {"PYTHONPATH": str(root)})
