@@ -1,5 +1,6 @@
 """Writes and deletes the ranks' files in a framework's checkpoint, where a user may keep files too."""
 
+import pickletools
 import zipfile
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
@@ -30,7 +31,21 @@ def is_state(file: Path, keys: AbstractSet[str]) -> bool:
         return False
     with file.open("rb") as stream:
         is_cut_short = _ZIP_START.startswith(stream.read(len(_ZIP_START))) and not zipfile.is_zipfile(stream)
-    return is_cut_short or keys <= peek(file).keys()
+    # Only torch reads a file that it has written without checksums.
+    return is_cut_short or keys <= _strings_in(file) or keys <= peek(file).keys()
+
+
+def _strings_in(file: Path) -> set[str]:
+    """Return the keys and other strings in a file of ``torch.save``, or none for any other file.
+
+    A safe load would refuse a state with NumPy numbers, such as the rates of a schedule that calls np.cos.
+    """
+    with suppress(Exception), zipfile.ZipFile(file) as archive:
+        for name in archive.namelist():
+            if name.endswith("/data.pkl"):
+                operations = pickletools.genops(archive.read(name))
+                return {argument for _, argument, _ in operations if isinstance(argument, str)}
+    return set()
 
 
 def save_state(state: Mapping[str, Any], file: Path, keys: AbstractSet[str]) -> None:

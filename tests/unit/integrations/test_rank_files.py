@@ -1,5 +1,6 @@
 """The integrations replace and delete only their own files in a framework's checkpoint."""
 
+import numpy as np
 import pytest
 import torch
 from torch import distributed as dist
@@ -57,6 +58,17 @@ def test_a_state_that_a_kill_has_cut_short_is_replaced(tmp_path, length):
     file.write_bytes(file.read_bytes()[:length])
     save_state(STATE, file, STATE.keys())
     assert torch.load(file) == STATE
+
+
+def test_a_state_with_numpy_numbers_is_replaced_and_removed(tmp_path):
+    folder = tmp_path / "last.ckpt.parties"
+    folder.mkdir()
+    for step in (1, 2):
+        state = STATE | {"step": step, "own": [{"lr": np.cos(step)}]}
+        save_state(state, folder / "rank_0.pt", STATE.keys())
+    assert torch.load(folder / "rank_0.pt", weights_only=False) == state
+    remove_states(folder)
+    assert not folder.exists()
 
 
 @pytest.mark.parametrize("users", [[], ["notes.txt", "rank_1.pt"]])
