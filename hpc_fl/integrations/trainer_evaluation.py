@@ -64,11 +64,21 @@ class PartyEvaluation:
     def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Evaluate the mean of the parties' models, which a checkpoint of this step will hold."""
         trainer = self._trainer
+        training = self._training
         if hasattr(trainer.optimizer, "eval"):  # A schedule-free optimiser changes the parameters for this.
             trainer.optimizer.eval()
-        with self._training.holding(mean=True), replaced(self, "_is_evaluating", True):
-            self._training.load_mean()
+
+        # Trainer calls evaluate again for each named set, while the model holds the mean. Any other call
+        # needs a new mean, because a callback may have swapped in other weights, such as an EMA.
+        earlier = training.scored
+        holds_mean = earlier is not None and earlier.is_loaded
+        is_from_callback = self._is_evaluating and not holds_mean
+        with training.holding(mean=holds_mean), replaced(self, "_is_evaluating", True):
+            training.load_mean()
             metrics = self._evaluate_sets(evaluate, *args, **kwargs)
+            if is_from_callback:  # The checkpoint belongs to the evaluation that has called the callback.
+                training.load_own()
+                training.scored = earlier
         self.average_report(metrics or {})
         return metrics
 
