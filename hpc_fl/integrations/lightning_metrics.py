@@ -51,14 +51,15 @@ def _compute_inside(metric: Any, compute: Callable[[], Any], party: Callable[[],
         metric.process_group = None
 
     # A curve is not sent, because its thresholds are predictions.
-    scalars = {
-        str(index): leaf.item()
+    indices = {
+        f"{type(metric).__name__}[{index}]": index
         for index, leaf in enumerate(leaves)
         if isinstance(leaf, Tensor) and leaf.is_floating_point() and leaf.ndim == 0
     }
-    means = mean_by_rows(scalars, rows)
-    for index in scalars.keys() & means.keys():
-        leaves[int(index)] = leaves[int(index)].new_tensor(means[index])
+    means = mean_by_rows({name: leaves[index].item() for name, index in indices.items()}, rows)
+    for name, index in indices.items():
+        if name in means:
+            leaves[index] = leaves[index].new_tensor(means[name])
     result = tree_unflatten(leaves, structure)
     if metric.compute_with_cache:
         metric._computed = result

@@ -1,9 +1,11 @@
 """Tells one validation set that all parties have from a set for each party, and averages their metrics."""
 
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain
+from math import isnan
 from numbers import Real
 from typing import Any
 
@@ -38,7 +40,8 @@ def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
 def mean_by_rows(metrics: Mapping[str, Any], rows: int) -> dict[str, float]:
     """Return each number's mean over the ranks that have it, weighted by their ``rows`` (collective).
 
-    Other values, such as decoded samples, are not sent.
+    Other values, such as decoded samples, are not sent. A metric that is NaN on only some ranks, as an AUROC
+    is for one class, is the mean of the others. A NaN loss is a fault, and stays.
     """
     numbers = {name: value for name, value in metrics.items() if rows and isinstance(value, Real)}
     weighted: dict[str, list[tuple[Any, int]]] = {}
@@ -48,7 +51,12 @@ def mean_by_rows(metrics: Mapping[str, Any], rows: int) -> dict[str, float]:
 
     means = {}
     for name, pairs in weighted.items():
-        values, weights = zip(*pairs, strict=True)
+        defined = [(value, rank_rows) for value, rank_rows in pairs if not isnan(value)]
+        skips_nan = bool(defined) and not name.endswith("loss")
+        if skips_nan and isnan(numbers.get(name, 0)):
+            message = f"This party's metric {name!r} is NaN, so it is left out of the mean over the parties."
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        values, weights = zip(*(defined if skips_nan else pairs), strict=True)
         is_equal = len(set(values)) == 1  # Such a value keeps its bits and its type.
         means[name] = values[0] if is_equal else float(np.average(values, weights=weights))
     return means
