@@ -22,7 +22,8 @@ def in_dtype_of(module: nn.Module, batches: Iterable[Any]) -> Iterator[Any]:
         return
     dtype = dtypes.pop()
     for batch in batches:
-        yield pytree.tree_map_only(Tensor, partial(_cast, dtype=dtype, targets=_targets_of(batch)), batch)
+        targets = pytree.tree_leaves(_targets_of(batch))  # A detector's boxes are in a list of dictionaries.
+        yield pytree.tree_map_only(Tensor, partial(_cast, dtype=dtype, targets=targets), batch)
 
 
 def _targets_of(batch: object) -> list[object]:

@@ -261,6 +261,16 @@ def test_a_16_bit_model_gets_targets_that_it_would_blur_unrounded(tmp_path):
     assert {(x.dtype, targets.dtype) for x, targets in seen} == {(torch.bfloat16, torch.float32)}
 
 
+def test_a_16_bit_detector_gets_its_boxes_unrounded(tmp_path):
+    boxes = torch.tensor([[301.5, 1027.0, 640.25, 1333.0]])
+    rows = [(x.float(), {"boxes": boxes}) for x in X]
+    data = hpc_fl.from_torch(rows, rows, collate_fn=lambda samples: tuple(zip(*samples, strict=True)))
+    seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=torch.bfloat16))
+    for images, targets in seen:
+        assert images[0].dtype is torch.bfloat16
+        assert targets[0]["boxes"].tolist() == boxes.tolist()
+
+
 def test_a_sites_negative_label_is_refused(tmp_path):
     with pytest.raises(DataError, match="label -1 is negative"):
         batches_of(tmp_path, SIGNS["arrays"](), "data.local=true", functions=["local"])
