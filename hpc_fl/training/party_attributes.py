@@ -42,12 +42,14 @@ class AttributeRules:
         resets: Whether tensors and other objects are reset for the next party. Otherwise they stay.
         keeps: Whether a party keeps its plain values. One that moves between ranks cannot.
         advice: The last sentence of a refusal.
+        tries_all: Whether a plain value is kept only if a trial shows that later steps may read it.
     """
 
     example: Callable[[], Batch | None]
     resets: bool
     keeps: bool
     advice: str
+    tries_all: bool = False
 
 
 class PartyAttributes:
@@ -200,13 +202,13 @@ class PartyAttributes:
         plain = _plain_places(changes)
         # A number or a flag may describe an object in any layer, as the length of a cache does, and must then
         # be reset with it.
-        has_objects = len(plain) < len(changes)
+        needs_trial = self.rules.tries_all or len(plain) < len(changes)
         return {
             place
             for place in plain
             if place in self._carried
             or place.key == "requires_grad"
-            or not (has_objects or isinstance(changes[place].value, Tensor))
+            or not (needs_trial or isinstance(changes[place].value, Tensor))
         }
 
     def _check(self, changes: Mapping[Place, Change]) -> None:

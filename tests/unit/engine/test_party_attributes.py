@@ -51,6 +51,11 @@ def counts(net, hidden):
     return hidden * (1 + net.steps / 5)
 
 
+def warms_up(net, hidden):
+    net.steps += net.training
+    return hidden * (1 + (net.steps > 2 * STEPS))
+
+
 def counts_and_stores(net, hidden):
     net.stored = hidden
     return counts(net, hidden)
@@ -160,6 +165,7 @@ def caches_its_input(net, hidden):
 
 MODELS = {
     "counter": partial(Net, counts, steps=0),
+    "counter after a warm-up": partial(Net, warms_up, steps=0),
     "tensor counter": partial(Net, counts, steps=torch.tensor(0)),
     "counter and activation": partial(Net, counts_and_stores, steps=0),
     "helper": partial(Net, counts_in_a_helper, helper=SimpleNamespace(seen={"steps": 0})),
@@ -262,7 +268,8 @@ def test_no_other_pass_advances_a_partys_counter(settings, tmp_path):
     assert sorted(seen) == sorted([*range(1, 3 * STEPS + 1)] * 4)
 
 
-def test_a_sampled_party_keeps_its_counter_on_any_ranks(tmp_path):
+@pytest.mark.parametrize("name", ["counter after a warm-up", "counter and activation"])
+def test_a_sampled_party_keeps_its_counter_on_any_ranks(name, tmp_path):
     cohorts = []
 
     class Cohorts(hpc_fl.Callback):
@@ -270,7 +277,7 @@ def test_a_sampled_party_keeps_its_counter_on_any_ranks(tmp_path):
             cohorts.append(list(cohort))
 
     settings = SAMPLED | {"rounds": 5}
-    model = MODELS["counter and activation"]
+    model = MODELS[name]
     trained = train(model, tmp_path / "one", settings=settings, callbacks=[Cohorts()])
     torch.testing.assert_close(trained.state_dict(), fedavg(model, cohorts))
     on_two_ranks = train(model, tmp_path / "two", ranks=2, settings=settings)

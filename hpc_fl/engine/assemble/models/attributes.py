@@ -15,6 +15,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.placement import why_parties_stay
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore, Request
@@ -62,6 +63,10 @@ def check_attributes(placed: PlacedModel, transport: Transport, accepted: Collec
     is_needed = placed.built.sets_attributes and shares_module and config.mode is not Mode.VERTICAL
     if not is_needed or rules is None or not store.counts.any():
         return []
+
+    # Where keeping a value has a price, the trial must tell a counter from a value that no step reads.
+    may_move = transport.size > 1 and why_parties_stay(config) is None
+    rules = replace(rules, tries_all=may_move)
 
     # Each of two batches finds what a step on the other has left.
     batches = _two_batches(store)
