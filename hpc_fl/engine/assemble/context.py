@@ -395,8 +395,12 @@ def _with_training(
     ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
     accepted = placed.before.accepted.union(placed.config.accept)
+    # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
+    state_costs_privacy = secret is not None and secret.rate is None
     with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
-        kept_attributes = check_attributes(placed, transport, accepted)
+        kept_attributes = check_attributes(
+            placed, transport, accepted, state_costs_privacy=state_costs_privacy
+        )
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
     training_placement, store = place_training(
         config, algorithm.strategy, parties, flat, work, given.callbacks, transport, kept_attributes
@@ -414,6 +418,7 @@ def _with_training(
         party_names=parties.names,
         accepted=accepted,
         moves_parties=training_placement.division is not None,
+        keeps_attributes=bool(kept_attributes) or not state_costs_privacy,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:

@@ -101,6 +101,8 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
     if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
+        if context.executors.keeps_attributes:
+            rounds.registry.expect_party_state("attributes")
         context.record.party_state = rounds.registry.party_components
 
     # Add the callbacks that act inside a round.

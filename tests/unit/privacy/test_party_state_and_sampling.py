@@ -10,6 +10,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.engine.session import Session
+from hpc_fl.errors import ConfigError
 from hpc_fl.privacy.accounting import Release
 
 MULTIPLIER = 2.0
@@ -56,6 +57,43 @@ def test_the_budget_of_iterable_data_is_unamplified_from_the_first_round(tmp_pat
     given = {"model": lambda: nn.Linear(5, 2), "dataset": data}
     run_ranks(2, lambda transport: hpc_fl.train(asked, **given, transport=transport, run_dir=tmp_path))
     assert_unamplified(tmp_path, 1)
+
+
+class Counting(nn.Linear):
+    def __init__(self):
+        super().__init__(5, 2)
+        self.steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        return super().forward(x) * (1 + self.steps // 100)
+
+
+class Logging(nn.Linear):
+    def forward(self, x):
+        self.last_mean = x.mean().item()
+        return super().forward(x)
+
+
+def train_own_model(model, folder, **changes):
+    x = torch.randn(30, 5, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(30) % 2
+    data = hpc_fl.from_arrays("rows", x, y, x, y, classes=2)
+    asked = sampled(partition="shuffle", **changes)
+    hpc_fl.train(asked, model=model, dataset=data, transport=solo(), run_dir=folder)
+
+
+def test_a_counter_in_an_attribute_cannot_overdraw_the_budget(tmp_path):
+    # Only an amplified round would fit into this budget.
+    budget = {"epsilon": 0.9 * Release(MULTIPLIER).epsilon(1, 1e-5)}
+    with pytest.raises(ConfigError, match=r"privacy\.epsilon"):
+        train_own_model(Counting, tmp_path, privacy=budget, cohort={"name": "uniform", "size": 1}, parties=30)
+
+
+def test_an_attribute_that_no_step_reads_keeps_the_amplification(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.privacy.account.epsilon_of", lambda *_: 0.1)  # The amplified bound is slow.
+    train_own_model(lambda: Logging(5, 2), tmp_path)
+    assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
 
 
 def test_state_that_one_rank_registers_later_withdraws_the_amplification(tmp_path):

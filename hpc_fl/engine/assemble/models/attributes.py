@@ -33,9 +33,18 @@ def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transp
 
 
 def attribute_rules(
-    config: Config, store: PartyStore, accepted: Collection[str], *, shares_module: bool, moves: bool
+    config: Config,
+    store: PartyStore,
+    accepted: Collection[str],
+    *,
+    shares_module: bool,
+    moves: bool,
+    keeps: bool = True,
 ) -> AttributeRules | None:
-    """Return the rules of the built-in loop, or None for a pipeline, whose trace sets no attribute."""
+    """Return the rules of the built-in loop, or None for a pipeline, whose trace sets no attribute.
+
+    A party keeps no numbers or flags if it ``moves`` between ranks, or without ``keeps``.
+    """
     if config.parallel.splits and config.parallel.trace is not False:
         return None
     advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
@@ -44,13 +53,17 @@ def attribute_rules(
     return AttributeRules(
         example=partial(store.example, _TRIAL_SAMPLES),
         resets=shares_module and SHARED_ATTRIBUTES not in accepted,
-        keeps=not moves,
+        keeps=keeps and not moves,
         advice=advice,
     )
 
 
-def check_attributes(placed: PlacedModel, transport: Transport, accepted: Collection[str]) -> list[str]:
+def check_attributes(
+    placed: PlacedModel, transport: Transport, accepted: Collection[str], *, state_costs_privacy: bool
+) -> list[str]:
     """Return the attributes that each party must keep, as far as a step of one party shows.
+
+    With ``state_costs_privacy``, every model is tried, since the accountant needs the answer before round 1.
 
     Raises:
         ModelError: If the model carries a tensor from call to call, which the next party would get.
@@ -61,12 +74,14 @@ def check_attributes(placed: PlacedModel, transport: Transport, accepted: Collec
     shares_module = parties_share_module(placed.parties.sizes, store, transport)
     rules = attribute_rules(config, store, accepted, shares_module=shares_module, moves=False)
     is_needed = placed.built.sets_attributes and shares_module and config.mode is not Mode.VERTICAL
+    if state_costs_privacy:
+        is_needed = config.training.local is None and SHARED_ATTRIBUTES not in accepted
     if not is_needed or rules is None or not store.counts.any():
         return []
 
     # Where keeping a value has a price, the trial must tell a counter from a value that no step reads.
     may_move = transport.size > 1 and why_parties_stay(config) is None
-    rules = replace(rules, tries_all=may_move)
+    rules = replace(rules, tries_all=may_move or state_costs_privacy)
 
     # Each of two batches finds what a step on the other has left.
     batches = _two_batches(store)

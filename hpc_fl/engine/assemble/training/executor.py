@@ -66,6 +66,7 @@ class ExecutorContext:
         party_names: The parties' names by id for that function, if they have any.
         accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
         moves_parties: Whether a party may train on another rank in each round.
+        keeps_attributes: Whether a party may keep the numbers and flags that its steps set in the model.
     """
 
     config: Config
@@ -80,6 +81,7 @@ class ExecutorContext:
     party_names: tuple[str, ...] = ()
     accepted: frozenset[str] = frozenset()
     moves_parties: bool = False
+    keeps_attributes: bool = True
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -209,7 +211,12 @@ def make_executor(
     # Parties that share the module must not see what another has left in its attributes or frozen parameters.
     shares_module = parties_share_module(context.sizes, store, context.transport)
     buffers.attributes.rules = attribute_rules(
-        context.config, store, context.accepted, shares_module=shares_module, moves=context.moves_parties
+        context.config,
+        store,
+        context.accepted,
+        shares_module=shares_module,
+        moves=context.moves_parties,
+        keeps=context.keeps_attributes,
     )
     refuses = shares_module and FROZEN_WRITES not in context.accepted
     if refuses or not context.config.data.local:
