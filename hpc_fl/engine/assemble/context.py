@@ -419,6 +419,7 @@ def _with_training(
         accepted=accepted,
         moves_parties=training_placement.division is not None,
         keeps_attributes=bool(kept_attributes) or not state_costs_privacy,
+        resumed=placed.before.resumed,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:

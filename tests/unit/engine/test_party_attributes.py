@@ -342,6 +342,17 @@ def test_a_run_that_began_before_the_refusal_resumes(tmp_path):
     train(CARRYING, tmp_path)
 
 
+def test_a_stored_run_whose_model_vmap_now_refuses_resumes_with_the_loop(tmp_path):
+    def stores_in_a_dictionary(net, hidden):
+        net.features["hidden"] = hidden
+        return hidden
+
+    settings = {"training": TRAINING | {"executor": "vmap"}}
+    train(partial(Net, lambda _, hidden: hidden, features={}), tmp_path, settings=settings | {"rounds": 1})
+    model = partial(Net, stores_in_a_dictionary, features={})
+    torch.testing.assert_close(train(model, tmp_path, settings=settings).state_dict(), fedavg(model))
+
+
 def test_a_party_with_a_module_of_its_own_may_carry_any_state(tmp_path):
     torch.testing.assert_close(train(CARRYING, tmp_path, ranks=4).state_dict(), fedavg(CARRYING))
 

@@ -67,6 +67,7 @@ class ExecutorContext:
         accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
         moves_parties: Whether a party may train on another rank in each round.
         keeps_attributes: Whether a party may keep the numbers and flags that its steps set in the model.
+        resumed: Whether the run has begun, perhaps in a release whose vmap executor took more models.
     """
 
     config: Config
@@ -82,6 +83,7 @@ class ExecutorContext:
     accepted: frozenset[str] = frozenset()
     moves_parties: bool = False
     keeps_attributes: bool = True
+    resumed: bool = False
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -253,7 +255,12 @@ def _gradient_executor(
         guard = None if context.guard is None else context.guard.for_model(model)
         return PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
     if training.executor == VmapExecutor.name:
-        return VmapExecutor(model, store, work)
+        try:
+            return VmapExecutor(model, store, work)
+        except ModelError as error:
+            if not context.resumed:
+                raise
+            warnings.warn(recorded(f"the run resumes with the loop executor: {error}"), stacklevel=2)
     if training.executor == HogwildExecutor.name:
         return HogwildExecutor(model, store, work, buffers)
 
