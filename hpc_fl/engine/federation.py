@@ -200,6 +200,7 @@ class Federation:
             bytes_sent=bytes_sent,
             placement=decision.placement,
             initial_scores=None if initial is None else initial.scores,
+            rounds_planned=self._config.rounds,
         )
 
     @contextmanager

@@ -21,6 +21,7 @@ class Outcome:
         bytes_sent: The bytes that all ranks sent, including those before a resume.
         placement: The placement with which the run is to continue, if load balancing moves parties.
         initial_scores: The test scores of the model before the first round, or None if it was not scored.
+        rounds_planned: The run's ``rounds``, which a resume may have taken from the run folder.
     """
 
     rounds_done: int
@@ -33,6 +34,7 @@ class Outcome:
     bytes_sent: int = 0
     placement: PartyPlacement | None = None
     initial_scores: Scores | None = None
+    rounds_planned: int = 0
 
     @property
     def reason(self) -> str:

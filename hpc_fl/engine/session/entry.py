@@ -139,7 +139,7 @@ def train(
             section = config.comm
             started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
             result = _train(request, started, watched)
-    handle_stop(result, config.rounds, watched, own_signals=signals is None)
+    handle_stop(result, watched, own_signals=signals is None)
     return result
 
 

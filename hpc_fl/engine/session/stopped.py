@@ -46,12 +46,11 @@ STOPS: Final[list[_Stop]] = []
 """The runs of this process that a signal has reached, until one of them is resumed."""
 
 
-def handle_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals: bool) -> None:
+def handle_stop(result: Result, signals: StopSignals, *, own_signals: bool) -> None:
     """Warn and exit if a signal or the time limit has left the model unfinished, and remember which.
 
     Args:
         result: The run's result.
-        rounds: The rounds that the run was to take.
         signals: The signals that were watched.
         own_signals: Whether ``train`` has made ``signals``. A caller that passes its own sees the signal
             there, and decides itself what follows.
@@ -60,6 +59,7 @@ def handle_stop(result: Result, rounds: int, signals: StopSignals, *, own_signal
         UnfinishedRun: If the model is unfinished, except at a prompt and outside the main thread.
     """
     outcome = result.outcome
+    rounds = outcome.rounds_planned
     # These stops count as a signal, even if this process has not received one itself.
     is_external = _is_external(outcome.stopped)
     unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and is_external)

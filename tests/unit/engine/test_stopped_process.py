@@ -5,7 +5,7 @@ import signal
 import sys
 
 import pytest
-from laws.training_laws import config
+from laws.training_laws import QUIET, config
 
 import hpc_fl
 from hpc_fl.comm.runtime import StopSignals
@@ -43,6 +43,17 @@ def test_a_stopped_run_exits_and_only_its_resume_may_follow(number, tmp_path):
     assert not (tmp_path / "second").exists()
     assert hpc_fl.train(config(), run_dir=tmp_path / "first", resume=True).outcome.rounds_done == 4
     assert hpc_fl.train(config(seed=1), run_dir=tmp_path / "second").outcome.stopped is None
+
+
+def test_a_stopped_resume_exits_if_it_has_taken_its_rounds_from_the_folder(tmp_path):
+    settings = {"data": "breast_cancer", "model": "logistic", "parties": 1, "telemetry": QUIET}
+    default_rounds = hpc_fl.make_config(settings).rounds
+    first = hpc_fl.make_config(settings | {"rounds": 100})
+    with pytest.warns(StoppedRunWarning), pytest.raises(SystemExit):
+        hpc_fl.train(first, run_dir=tmp_path, callbacks=signalled(signal.SIGTERM))
+    late_signal = signalled(signal.SIGTERM, default_rounds)
+    with pytest.warns(StoppedRunWarning, match="of 100"), pytest.raises(SystemExit, match="75"):
+        hpc_fl.train(hpc_fl.make_config(settings), run_dir=tmp_path, resume=True, callbacks=late_signal)
 
 
 @pytest.mark.filterwarnings("error::hpc_fl.errors.StoppedRunWarning")
