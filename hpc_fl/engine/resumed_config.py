@@ -142,6 +142,11 @@ def _with_stored_values(config: Config, kept: Config) -> dict[str, Any]:
     filled["training"]["executor"] = config.training.executor
     if config.exchange.codec.name == "auto":  # The stored keys belong to the codec that the run has chosen.
         filled["exchange"] = requested["exchange"]
+    if filled["evaluate"]["monitor"] != stored["evaluate"]["monitor"]:
+        # The stored direction and target belong to the score that was monitored before.
+        filled["evaluate"]["mode"] = config.evaluate.mode
+        if filled["stop"] is not None:
+            filled["stop"]["score"] = None if config.stop is None else config.stop.score
     return filled
 
 

@@ -70,6 +70,18 @@ def test_a_resume_names_the_limits_that_it_keeps_and_lets_the_user_lift_them(tmp
     assert not caplog.text
 
 
+def test_another_monitor_takes_neither_the_stored_direction_nor_the_stored_target(tmp_path):
+    run = stored(tmp_path, "evaluate={monitor: f1, mode: max}", "stop={score: 0.9, patience: 5}")
+    same = config_for_resume(run, make_config(BASE, ["evaluate.monitor=f1"]))
+    assert (same.evaluate.mode, same.stop.score) == ("max", 0.9)
+    other = config_for_resume(run, make_config(BASE, ["evaluate.monitor=error_rate"]))
+    assert (other.evaluate.mode, other.stop.score, other.stop.patience) == (None, None, 5)
+    chosen = config_for_resume(
+        run, make_config(BASE, ["evaluate={monitor: loss, mode: min}", "stop.score=2"])
+    )
+    assert (chosen.evaluate.mode, chosen.stop.score) == ("min", 2)
+
+
 @pytest.mark.every_case
 @pytest.mark.parametrize(
     ("began", "asked", "kind", "microbatches"),
