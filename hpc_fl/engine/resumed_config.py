@@ -27,6 +27,8 @@ _CHANGEABLE_ON_RESUME: Final = (
 """Keys that a resumed run may change; the others decide what is computed."""
 _OF_THIS_START: Final = ("comm", "device", "elastic", "parallel", "runs", "pythonpath")
 """Keys that describe where and how the ranks run. Those of an earlier start may not suit this one."""
+_ONCE_FIXED_DATA: Final = {"decimal": ".", "features": ["*"], "prepare": "none", "field": False}
+"""What the migrations store for keys of ``data`` that early releases lacked."""
 
 
 def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
@@ -84,11 +86,12 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     feedback_warning = _turn_feedback_off(kept, config, stored["exchange"], requested["exchange"])
 
     # The names of a site's files may change, and parties that the data define keep their stored number.
-    if config.data.local:
+    if kept.data.local:
+        requested["data"] = _data_of_site(config, requested["data"])
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
     fingerprint = folder.facts().get(DATA)
     has_named_parties = isinstance(fingerprint, dict) and NAMED_PARTIES in fingerprint
-    if config.data.local or has_named_parties or counts_parties(config):
+    if kept.data.local or has_named_parties or counts_parties(config):
         requested["parties"] = stored["parties"]
 
     _require_same_result(folder, stored, requested)
@@ -163,6 +166,16 @@ def _filled(value: object, requested: Any, stored: Any) -> Any:
         is_set = key in value.model_fields_set
         filled[key] = _filled(getattr(value, key), requested[key], stored[key]) if is_set else stored[key]
     return filled
+
+
+def _data_of_site(config: Config, filled: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``data`` with which a site would read. They are its own, and get no stored values."""
+    data = config.data.model_dump(mode="json")
+    data["online"] = filled["online"]  # Rank 0 decides this for all sites.
+    for key, value in _ONCE_FIXED_DATA.items():
+        if key in data and filled.get(key) == value:
+            data[key] = value
+    return data
 
 
 def _kept_choices(config: Config, filled: dict[str, Any]) -> list[str]:

@@ -61,6 +61,22 @@ def test_a_key_that_is_set_to_its_default_is_a_change(setting, tmp_path):
         config_for_resume(run, make_config(BASE, ["exchange.codec=topk", setting]))
 
 
+def test_a_site_must_repeat_the_settings_of_its_data(tmp_path):
+    files = "data={name: files, train: site.csv}"
+    run = stored(tmp_path, files, "data.local=true", "data.least=20")
+    with pytest.raises(ConfigError, match=r"data\.least: got 5, but the run .* has 20"):
+        config_for_resume(run, make_config(BASE, [files, "data.local=true"]))
+    with pytest.raises(ConfigError, match=r"data\.local: got False"):
+        config_for_resume(run, make_config(BASE, [files, "data.least=20"]))
+    assert config_for_resume(run, make_config(BASE, [files, "data.local=true", "data.least=20"])).data.local
+
+
+def test_a_site_need_not_set_what_a_migration_has_stored(tmp_path):
+    files = "data={name: files, train: site.csv, local: true}"
+    run = stored(tmp_path, files, "data.decimal=.", "data.features=['*']", "data.prepare=none")
+    assert config_for_resume(run, make_config(BASE, [files])) == run.kept_config()
+
+
 def test_a_resume_names_the_limits_that_it_keeps_and_lets_the_user_lift_them(tmp_path, caplog):
     run = stored(tmp_path, "stop.patience=2")
     assert config_for_resume(run, make_config(BASE)).stop.patience == 2
