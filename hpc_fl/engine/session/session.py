@@ -88,6 +88,7 @@ from hpc_fl.engine.session.folder_checks import require_no_loss
 from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
+from hpc_fl.engine.session.worker import opens_same_data
 from hpc_fl.errors import HpcFlError
 from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms
@@ -170,8 +171,8 @@ class Session:
                     first, RunDir(local_path), transport, agreed, meta, agreement.forbidden
                 )
             decide_on_undeclared(transport, agreed, self._before.accepted, agreement.forbidden)
-            # Reuse the worker's open data set, unless this run reads its data as an earlier release did.
-            if elastic is not None and elastic.opened is not None and not self._before.reads_as_earlier:
+            # Reuse the worker's open data set, unless the stored run reads its data differently.
+            if elastic and elastic.opened is not None and opens_same_data(config, agreed, self._before):
                 dataset = elastic.opened
 
             # 3. Build the parties' data, the model and the local training.

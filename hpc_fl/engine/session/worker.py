@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +17,8 @@ from hpc_fl.data import DataLike, Dataset
 from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import data_reader
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
+from hpc_fl.engine.assemble.data.data_privacy import split_rule
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.model import make_module
 from hpc_fl.engine.rundir import RunDir, newest_run
@@ -36,6 +38,15 @@ def open_lasting_data(config: Config, dataset: DataLike | None) -> Dataset | Non
         return None
     opened = data_reader(config, dataset, NEW_RUN)(0)
     return opened if isinstance(opened, Dataset) else None
+
+
+def opens_same_data(asked: Config, agreed: Config, before: ResumeInfo) -> bool:
+    """Return whether data that were opened under ``asked`` are the run's. A resume fills in unset keys."""
+    if before.reads_as_earlier:
+        return False
+    # A data function may read the model's settings, such as the name of its tokenizer.
+    settings = attrgetter("data", "seed", "model", "evaluate.holdout")
+    return settings(asked) == settings(agreed) and split_rule(asked) == split_rule(agreed)
 
 
 def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str, object]:

@@ -120,6 +120,16 @@ def test_a_resume_keeps_the_kind_of_split(began, asked, kind, microbatches, tmp_
     assert (choose_split(resumed).kind, resumed.parallel.microbatches) == (kind, microbatches)
 
 
+def test_an_elastic_resume_opens_its_data_with_the_stored_settings(tmp_path):
+    def train(folder, rounds, *settings):
+        config = make_config(BASE | {"data": "synthetic", "parties": 2, "rounds": rounds}, settings)
+        return hpc_fl.train(config, run_dir=tmp_path / folder, resume=True, elastic=True)
+
+    uninterrupted = train("whole", 2, "data.samples=200", "seed=3")
+    train("parts", 1, "data.samples=200", "seed=3")
+    assert train("parts", 2).loss == uninterrupted.loss
+
+
 def test_where_and_how_the_ranks_run_is_not_taken_over(tmp_path):
     run = stored(tmp_path, "parallel.stages=2", "device=cpu", "comm.transport=torch", "elastic.enabled=true")
     resumed = config_for_resume(run, make_config(BASE))
