@@ -19,7 +19,8 @@ from hpc_fl.cluster.slurm.submit import check_run, in_use
 from hpc_fl.cluster.slurm.sweep import Sweep, SweepTask
 from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.data import DIVISION, Files, Npz, unset_division
-from hpc_fl.config.load import apply_overrides, dump_settings, parse_yaml, yaml_text
+from hpc_fl.config.load import apply_overrides, dump_settings, parse_override, parse_yaml, yaml_text
+from hpc_fl.config.overrides import overridden
 from hpc_fl.config.scopes import leaves
 from hpc_fl.core.own_files import is_run_folder
 from hpc_fl.engine.resumed_config import changeable_on_resume, settings_for_job
@@ -260,15 +261,16 @@ def _from_stored(task: SweepTask, overrides: Sequence[str], stored: Sequence[_St
     matching = []
     derived = {}
     errors = []
-    for run in stored:
+    for alike in _alike_under(task.settings, stored):
         try:
-            config = apply_overrides(run.tree, [*overrides, *task.settings])
-            has_values = not run.differences(apply_overrides(run.tree, task.settings))
+            config = apply_overrides(alike[0].tree, [*overrides, *task.settings])
+            of_task = apply_overrides(alike[0].tree, task.settings)
         except ConfigError as error:  # The task's values may suit only some of the runs.
             errors.append(error)
             continue
         derived[dump_settings(config)] = config
-        if has_values:
+        values = _values(of_task)
+        if any(not run.differences(of_task, values) for run in alike):
             matching.append(_Wanted(config, task.label))
     if not derived:
         raise errors[0]
@@ -278,6 +280,16 @@ def _from_stored(task: SweepTask, overrides: Sequence[str], stored: Sequence[_St
             "keys as well; give the configuration file, or add those keys to --array"
         )
     return matching or [_Wanted(config, task.label) for config in derived.values()]
+
+
+def _alike_under(settings: Sequence[str], stored: Sequence[_StoredRun]) -> list[list[_StoredRun]]:
+    """Group the runs that ``settings`` make equal, so that a large sweep validates each group only once."""
+    parsed = list(map(parse_override, settings))
+    groups: dict[str, list[_StoredRun]] = {}
+    for run in stored:
+        tree, _ = overridden(run.tree, parsed, validate=lambda _: None)
+        groups.setdefault(repr(tree), []).append(run)
+    return list(groups.values())
 
 
 def _find(

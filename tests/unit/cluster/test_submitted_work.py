@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from typer.testing import CliRunner
 
 import hpc_fl
 from hpc_fl.cli import app
+from hpc_fl.cluster.slurm import sweep_folder
 from hpc_fl.cluster.slurm.script import BODY
 from hpc_fl.engine.session import batch_job
 
@@ -167,6 +169,14 @@ def test_a_resume_extends_all_runs_of_a_sweep_and_changes_nothing_else(caplog):
     assert "no run is missing" in command("submit mine.yaml rounds=2 --array seed=0..2 --run-dir study")
     assert "no run is missing" in command("submit mine.yaml --resume --array seed=0 --run-dir study")
     assert "has finished, and keeps rounds=2" in caplog.text
+
+
+def test_a_resumed_sweep_does_not_validate_each_task_on_each_run(monkeypatch):
+    names = tasks(submit("mine.yaml --array seed=0..5"))
+    validate = mock.Mock(wraps=sweep_folder.apply_overrides)
+    monkeypatch.setattr(sweep_folder, "apply_overrides", validate)
+    assert command("train --resume rounds=2 --array seed=0..5 --run-dir study --dry-run").split() == names
+    assert validate.call_count <= 2 * len(names)
 
 
 def test_a_second_sweep_leaves_the_queued_runs_to_their_job():
