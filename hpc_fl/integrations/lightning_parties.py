@@ -253,7 +253,7 @@ class Federated(_DDP):  # type: ignore[misc]
             self.training.finish(before_checkpoint=bool(self.lightning_module.trainer.checkpoint_callbacks))
 
     def merge_averages(self) -> None:
-        """Give each weight-averaging callback the mean of the parties' averages (collective).
+        """Give each weight-averaging callback the weighted mean of the parties' averages (collective).
 
         Averaging is linear and does not affect the training, so earlier calls do not change the final mean.
         """
@@ -262,9 +262,11 @@ class Federated(_DDP):  # type: ignore[misc]
             return
         for callback in self.lightning_module.trainer.callbacks:
             if (average := getattr(callback, "_average_model", None)) is not None:
+                share = self.training.share()
                 trained = (param for param in average.parameters() if param.requires_grad)
                 for tensor in filter(Tensor.is_floating_point, chain(trained, average.buffers())):
-                    tensor.data.copy_(super().reduce(tensor.data.to(self.root_device).double()))
+                    weighted = tensor.data.to(self.root_device).double() * share
+                    tensor.data.copy_(super().reduce(weighted, reduce_op="sum"))
 
     def lightning_module_state_dict(self) -> Any:
         """Return the model for a checkpoint: the one just scored, or else the merged one at the end."""

@@ -134,6 +134,10 @@ class PartyTraining:
         """Let the model's ``SyncBatchNorm`` layers span all ranks again."""
         self._confined_norms.close()
 
+    def share(self) -> float:
+        """Return this rank's weight in a mean over all ranks, once a training has begun (collective)."""
+        return self._weight / float(sum(of_all_ranks(self._weight)))
+
     def load_mean(self) -> None:
         """Put the weighted mean of the parties' models into the model, for an evaluation (collective).
 
@@ -143,8 +147,7 @@ class PartyTraining:
             return
         if self.scored is None or not self.scored.is_loaded:
             self.scored = None  # A callback may have changed the model since. This also frees the memory.
-            share = self._weight / sum(of_all_ranks(self._weight))
-            self.scored = MeanModel(self._differing_tensors(), share)
+            self.scored = MeanModel(self._differing_tensors(), self.share())
         self.scored.load(mean=True)
 
     def load_own(self) -> None:

@@ -358,6 +358,7 @@ CHECKS = {
     "trainer_loads_the_best_model": trainers.trainer_loads_the_best_model_with_no_step_left,
     "trainer_scores_each_row_once": trainers.trainer_scores_each_row_once,
     "lightning_scores_each_row_once": trainers.lightning_scores_each_row_once,
+    "lightning_weights_the_parties_averages": trainers.lightning_weights_the_parties_averages,
     "trainer_counts_the_tokens_of_a_party": trainers.trainer_counts_the_tokens_of_a_party,
     "trainer_gathers_inside_a_party": confined.trainer_gathers_inside_a_party,
     "trainer_refuses_what_crosses_parties": confined.trainer_refuses_what_crosses_parties,

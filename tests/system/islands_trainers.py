@@ -342,6 +342,15 @@ def lightning_scores_each_row_once():
     assert torch.equal(torch.tensor(module.gathered).unique(dim=0), torch.cat(sets).unique(dim=0))
 
 
+def lightning_weights_the_parties_averages():
+    sizes = (12, 36)
+    party = dist.get_rank() // 3
+    averaging = lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.0)  # It holds the last step's weights.
+    settings = {"limit_train_batches": 2, "callbacks": [averaging], "enable_checkpointing": False}
+    module = fit(Regression(), rows(sizes[party], party), FedAvg, {"every": 4}, **settings)
+    assert_one_weighted_round(module, sizes)
+
+
 def trainer_counts_the_tokens_of_a_party():
     sets = [rows(12, party) for party in range(2)]
     expected = make()
