@@ -5,7 +5,7 @@ that returns whether the value differs between any two ranks.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sized
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
@@ -54,6 +54,8 @@ class PartyEvaluation:
         self._lacks_set = False
         """Whether only other parties have the set that is being evaluated."""
         self._is_evaluating = False
+        self.averages_tokens = False
+        """The script's ``average_tokens_across_devices`` while a training has turned that argument off."""
         self._unreported: tuple[str, int] | None = None
         """The metric prefix and this rank's rows of an own set that is scored, but not logged yet."""
         accelerator = trainer.accelerator
@@ -131,8 +133,12 @@ class PartyEvaluation:
         prefix = kwargs.get("metric_key_prefix", "")
         as_objects = trainer.args.eval_use_gather_object
         is_own = self._differ(self._lacks_set) or self._is_own(dataloader, prefix)
+        averages_tokens = self.averages_tokens or trainer.args.average_tokens_across_devices
         if as_objects and not is_own:
-            with trainer.accelerator.spanning(None):
+            with (
+                trainer.accelerator.spanning(None),
+                replaced(trainer.args, "average_tokens_across_devices", averages_tokens),
+            ):
                 return loop(dataloader, description, *args, **kwargs)
 
         # `group` divides the rows, and gathers the results. None means all ranks.
@@ -144,7 +150,8 @@ class PartyEvaluation:
             trainer.accelerator.spanning(group),
             replaced(trainer.accelerator, "gather", steps.gather),
             replaced(trainer, "gather_function", gather),
-            replaced(trainer.args, "average_tokens_across_devices", False),
+            replaced(trainer.args, "average_tokens_across_devices", False),  # It would count spare batches.
+            steps.sharing_tokens(trainer) if averages_tokens else nullcontext(),
         ):
             output = loop(steps, description, *args, **kwargs)
 
@@ -270,6 +277,24 @@ class _Lockstep:
         finally:
             self._rows = None
             self._accelerator.gradient_state._remove_dataloader(self)
+
+    def sharing_tokens(self, trainer: Any) -> AbstractContextManager[None]:
+        """Return a context in which a step's loss is the mean over the tokens of all the group's ranks."""
+        count = getattr(trainer, "_get_num_items_in_batch", None)
+        if count is None:  # Such a release of transformers counts no tokens in an evaluation.
+            return nullcontext()
+        return replaced(trainer, "_get_num_items_in_batch", partial(self._share_of_tokens, count))
+
+    def _share_of_tokens(self, count: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Divide the step's tokens among the ranks by their rows, which weight their losses (collective)."""
+        tokens = count(*args, **kwargs)
+        if tokens is None:
+            return None
+        rows = self._batch_size if self._rows is None else self._rows
+        totals = torch.tensor([float(tokens) if rows else 0.0, rows], device=self._accelerator.device)
+        dist.all_reduce(totals, group=self._group)
+        all_tokens, all_rows = totals
+        return all_tokens * rows / all_rows if rows else tokens
 
     def gather(self, tensor: Any, repeats: int | None = None, *, as_objects: bool = False) -> Any:
         """Concatenate the ranks' nested tensors.

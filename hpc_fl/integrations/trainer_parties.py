@@ -88,6 +88,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         self._check_data()  # The script may have added callbacks.
         unprepare(trainer)
         self._averages_tokens = trainer.args.average_tokens_across_devices
+        if self._evaluation is not None:
+            self._evaluation.averages_tokens = self._averages_tokens
         # DiLoCo's islands divide one data set, which a sampler may do by the accelerator's rank.
         is_confined = self._training.has_own_data and self._training.parties > 1
         try:
@@ -98,6 +100,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
                 return train(*args, **kwargs)
         finally:
             self._training.release_model()
+            if self._evaluation is not None:
+                self._evaluation.averages_tokens = False
 
     def _batches_of_step(self, get_batches: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and the mean token count of the party's ranks, as DDP takes a mean too."""

@@ -359,6 +359,7 @@ CHECKS = {
     "trainer_scores_each_row_once": trainers.trainer_scores_each_row_once,
     "lightning_scores_each_row_once": trainers.lightning_scores_each_row_once,
     "lightning_weights_the_parties_averages": trainers.lightning_weights_the_parties_averages,
+    "trainer_averages_evaluated_tokens": trainers.trainer_averages_the_tokens_of_an_evaluation_step,
     "trainer_counts_the_tokens_of_a_party": trainers.trainer_counts_the_tokens_of_a_party,
     "trainer_gathers_inside_a_party": confined.trainer_gathers_inside_a_party,
     "trainer_refuses_what_crosses_parties": confined.trainer_refuses_what_crosses_parties,

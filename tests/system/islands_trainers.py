@@ -351,6 +351,28 @@ def lightning_weights_the_parties_averages():
     assert_one_weighted_round(module, sizes)
 
 
+def trainer_averages_the_tokens_of_an_evaluation_step():
+    def plain_loss(steps, model):
+        """Return the mean, by rows, of each step's loss per token."""
+        losses = [len(x) * model.net(x).square().sum() / (x > 0).sum() for x in steps]
+        return pytest.approx(sum(losses).item() / sum(map(len, steps)), rel=1e-5)
+
+    own = rows(9, 1), rows(7, 2)  # The last steps have short and spare batches.
+    shared = rows(24)
+    sets = {"own": samples(own[dist.get_rank() // 3]), "shared": samples(shared)}
+    for as_objects in (False, True):
+        settings = {"validation": sets, "eval_strategy": "epoch", "eval_use_gather_object": as_objects}
+        model = train(rows(12), DiLoCo, {"every": 4}, model=TokenRegression, **settings)
+        logged = {name: value for entry in model.state.log_history for name, value in entry.items()}
+        assert logged["eval_own_loss"] == plain_loss([*own[0].split(6), *own[1].split(6)], model)
+        assert logged["eval_shared_loss"] == plain_loss(shared.split(12), model)
+    for averages in (False, True):
+        trainer = make_trainer(rows(12), model=TokenRegression, average_tokens_across_devices=averages)
+        federate(trainer, DiLoCo, ranks_per_party=3)
+        found = trainer.evaluate(samples(shared))["eval_loss"]
+        assert found == plain_loss(shared.split(12 if averages else 2), trainer.model)
+
+
 def trainer_counts_the_tokens_of_a_party():
     sets = [rows(12, party) for party in range(2)]
     expected = make()
