@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from math import inf
 from typing import Any, Final
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
@@ -23,6 +24,7 @@ from hpc_fl.optimizers.diloco.exchange import connect, fit_codec, open_exchange
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.outer_loop import OuterLoop
 from hpc_fl.optimizers.diloco.phases import PhasedStreams
+from hpc_fl.optimizers.diloco.state import ASSIGNED
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.diloco.votes import Roll
 from hpc_fl.optimizers.diloco.words import DILOCO
@@ -51,8 +53,9 @@ class DiLoCo(OuterLoop, FixedOptions):
     shard only. Every rank of every island must construct the optimiser.
 
     ``lr``, ``momentum``, ``nesterov`` and ``blend`` may be set at any step. All islands adopt a new value
-    when the next fragment is sent, and the highest one if they were given several. A saved state does not
-    hold these values. Assigning to another option warns.
+    when the next fragment is sent, and the highest one if they were given several. A saved state restores
+    an assigned value, unless the resumed script has passed or assigned a new one. Assigning to another option
+    warns.
 
     On a process group, DiLoCo calls only collectives of torch.distributed, from the caller's thread. Timeouts
     and restarts are then torch's, and :meth:`step` advances a delayed exchange. On any other ``comm``,
@@ -185,8 +188,31 @@ class DiLoCo(OuterLoop, FixedOptions):
                 raise ConfigError(f"DiLoCo: {name}: got {value}, expected 0 or more and less than {limit}")
             setattr(self, name, bool(value) if name == "nesterov" else value)
 
-        self._strategy = replace(strategy, **{name: getattr(self, name) for name in _ADJUSTABLE})
-        self._streams.strategy = self._correction.server = self._strategy
+        self._use(replace(strategy, **{name: getattr(self, name) for name in _ADJUSTABLE}))
+
+    def _use(self, strategy: OuterStep) -> None:
+        self._strategy = self._streams.strategy = self._correction.server = strategy
+
+    def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        holders = self._first_strategy, self._strategy, self
+        first, in_use, latest = ([float(getattr(holder, name)) for name in _ADJUSTABLE] for holder in holders)
+        # A new state lacks the entry, which torch.distributed.checkpoint would miss in an earlier one.
+        if in_use != first or (self.steps and latest != first):
+            state = {**state, ASSIGNED: torch.tensor([first, in_use, latest], dtype=torch.float64)}
+        return super()._copies(state)
+
+    def _restore_options(self, state: Mapping[str, Tensor]) -> None:
+        if ASSIGNED not in state:
+            return
+        restored: dict[str, Any] = {}
+        for name, (first, in_use, latest) in zip(_ADJUSTABLE, state[ASSIGNED].T.tolist(), strict=True):
+            if getattr(self._strategy, name) != first:  # The script has chosen a new value.
+                continue
+            convert = bool if name == "nesterov" else float
+            restored[name] = convert(in_use)
+            if getattr(self, name) == first:
+                setattr(self, name, convert(latest))
+        self._use(replace(self._strategy, **restored))
 
     def _make_streams(self, **parts: Any) -> IslandStreams:
         streams_class = PhasedStreams if self._on_group else IslandStreams

@@ -481,6 +481,7 @@ class OuterLoop(ABC):
 
         if names != self._shard.parameters:
             self._select(names)
+        self._restore_options(state)
         self._correction.restore(state)  # The guard must see an exchange that the streams repeat.
         self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist()) if LOCAL_WORK in state else LocalWork()
         self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})
@@ -489,6 +490,9 @@ class OuterLoop(ABC):
         self._watch.restore(state.get(PARAMETERS))
         self.steps = self._began_at = int(state[STEPS])
         self._watch_start(self._resumed_start(state))
+
+    def _restore_options(self, state: Mapping[str, Tensor]) -> None:  # noqa: B027 - FedAvg has none
+        """Continue with the options that the script had assigned when it saved ``state``."""
 
     def _resumed_start(self, state: Mapping[str, Tensor]) -> Start | None:
         """Return a watch for loaded weights, unless the saved model may hold work that has yet to be sent."""

@@ -36,6 +36,8 @@ LOCAL_WORK: Final = "local_work"
 CHANGED_BUFFERS: Final = "changed_buffers"
 LOADED: Final = "loaded"
 """The weights of :class:`Start`, in a state from before the islands have compared them."""
+ASSIGNED: Final = "assigned"
+"""DiLoCo's adjustable options (3, 4): the constructor's, those in use, and the attributes' latest values."""
 UNSENT: Final = "unsent"
 """The number of a fragment whose ``update`` is this island's own, and whether the island contributes it."""
 MODEL_ALONE: Final = "To continue from the model alone, load one saved model on all ranks, and no state."
@@ -126,6 +128,8 @@ def _schedule_faults(state: Mapping[str, Tensor], vectors: Sequence[str]) -> Ite
         yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
     if LOCAL_WORK in state and state[LOCAL_WORK].shape != (len(LocalWork()),):
         yield f"{LOCAL_WORK} is {state[LOCAL_WORK].tolist()!r:.60}, expected {len(LocalWork())} numbers"
+    if ASSIGNED in state and state[ASSIGNED].shape != (3, 4):
+        yield f"{ASSIGNED} has the shape {tuple(state[ASSIGNED].shape)}, expected (3, 4)"
     if LOADED in state and state["params"].numel() and state[LOADED].shape != state["params"].shape:
         yield f"{LOADED} has the shape {tuple(state[LOADED].shape)}, expected that of params"
     if UNSENT in state and not (
