@@ -22,7 +22,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
+from hpc_fl.engine.assemble.models.changing_frozen import require_no_write_at_sites, with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
@@ -105,6 +105,7 @@ def module_for_parties(
             f"{how_to_accept(FIRST_CALL, asked.accept)}"
         )
 
+    require_no_write_at_sites(asked, built, parties, world, {*asked.accept, *before.accepted})
     built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:
         kept.keep_frozen(built)

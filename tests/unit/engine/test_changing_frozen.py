@@ -210,3 +210,56 @@ def test_a_change_that_the_trial_cannot_judge_can_be_accepted(tmp_path):
     changes = {"exchange": {"secure": {}}, "accept": ["frozen_parameters_differ"]}
     with pytest.warns(UserWarning, match="Each rank has its own value"):
         train(Validating, tmp_path, ranks=3, parties=4, rounds=1, **changes)
+
+
+ROWS = torch.randn(2, 8, 6, generator=torch.Generator().manual_seed(0))
+LABELS = torch.arange(8) % 3
+SITE_TRAINING = {"executor": "loop", "steps": 2, "batch_size": 8, "optimizer": {"name": "SGD", "lr": 0.1}}
+
+
+def train_sites(model, folder, rounds=2, **changes):
+    """Train two sites with a party each, and return the weights."""
+    settings = {"rounds": rounds, "data": {"local": True}, "training": SITE_TRAINING, "telemetry": QUIET}
+    config = hpc_fl.make_config(settings | changes)
+
+    def site(transport):
+        x = ROWS[transport.rank]
+        options = {"model": model, "dataset": hpc_fl.from_arrays("site", x, LABELS, x, LABELS)}
+        return hpc_fl.train(config, run_dir=folder, resume=True, transport=transport, **options)
+
+    return run_ranks(2, site, 60)[0].model.state_dict()
+
+
+def test_sites_refuse_a_teacher_before_round_1_with_advice_that_gives_plain_fedavg(tmp_path, caplog):
+    with pytest.raises(SystemExit):
+        train_sites(Taught, tmp_path / "refused")
+    assert "forward changes the frozen parameter teacher" in caplog.text
+    assert not (tmp_path / "refused" / "metrics.jsonl").exists()
+
+    expected = Taught(buffer=True)
+    model = partial(deepcopy, deepcopy(expected))
+    for _ in range(2):
+        copies = [deepcopy(expected) for _ in ROWS]
+        for copy, x in zip(copies, ROWS, strict=True):
+            for _ in range(2):
+                copy.zero_grad()
+                nn.functional.cross_entropy(copy(x), LABELS).backward()
+                torch.optim.SGD(copy.parameters(), 0.1).step()
+        first, second = (copy.state_dict() for copy in copies)
+        expected.load_state_dict({name: (first[name] + second[name]) / 2 for name in first})
+    training = SITE_TRAINING | {"buffers": {"teacher": "mean"}}
+    train_sites(model, tmp_path / "run", rounds=1, training=training)
+    torch.testing.assert_close(train_sites(model, tmp_path / "run", training=training), expected.state_dict())
+
+
+@pytest.mark.parametrize("model", [Overwritten, partial(Taught, "clamped")], ids=["overwritten", "clamped"])
+def test_sites_may_write_to_a_frozen_parameter_that_carries_nothing(model, tmp_path):
+    train_sites(model, tmp_path)
+
+
+def test_sites_may_accept_a_teacher_and_resume_one_that_began_before_the_refusal(tmp_path):
+    train_sites(Taught, tmp_path / "accepted", accept=["frozen_parameters_differ"])
+    train_sites(partial(Taught, delay=100), tmp_path / "old", rounds=1)
+    for file in (tmp_path / "old").rglob("versions.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 14}))
+    train_sites(Taught, tmp_path / "old")
