@@ -100,6 +100,7 @@ nav:
       - reference/troubleshooting.md
       - reference/metrics.md
       - reference/glossary.md
+      - changelog.md
       - reference/configuration.md
       - reference/compatibility.md
       - reference/disclosure.md
@@ -116,7 +117,6 @@ nav:
           - reference/api/privacy.md
           - reference/api/errors.md
   - Development:
-      - changelog.md
       - contributing.md
       - development/architecture.md
       - development/decisions.md
