@@ -98,24 +98,24 @@ def test_a_kill_at_any_moment_leaves_the_old_files_or_the_new(has_links, tmp_pat
     folder = tmp_path / "model"
     write_files(folder, OLD)
     moments = []
+    is_copying = False
 
     def after_a_copy(call):
         def copying(*arguments, **options):
-            monkeypatch.undo()
-            moments.append(shutil.copytree(folder, tmp_path / str(len(moments)), symlinks=True))
-            watch()
+            nonlocal is_copying
+            if not is_copying:  # The copy makes such calls too.
+                is_copying = True
+                moments.append(shutil.copytree(folder, tmp_path / str(len(moments)), symlinks=True))
+                is_copying = False
             if call is link and not has_links:
                 raise OSError(errno.EPERM, "Operation not permitted")
             return call(*arguments, **options)
 
         return copying
 
-    def watch():
-        for name in ("link", "symlink", "rename", "replace", "unlink", "rmdir"):
-            monkeypatch.setattr(os, name, after_a_copy(getattr(os, name)))
-
     link = os.link
-    watch()
+    for name in ("link", "symlink", "rename", "replace", "unlink", "rmdir"):
+        monkeypatch.setattr(os, name, after_a_copy(getattr(os, name)))
     with FileSet(folder, "model").replacing(["outdated"]) as draft:
         write_files(draft, {name: NEW[name] for name in NEW if name != "notes"})
     monkeypatch.undo()
