@@ -91,6 +91,7 @@ def _apply(
 ) -> tuple[Tree, list[str]]:
     """Return the new tree and its warnings. A bare name replaces a section that is among ``replaced``."""
     tree = deepcopy(dict(original))
+    _drop_outdated_blocks(tree, [key for key, _ in overrides])
     removed_by_override = dict[str, Tree]()
     for key, value in overrides:
         is_bare = is_bare_name(key, value)
@@ -102,8 +103,6 @@ def _apply(
             after = leaves(tree)
             removed = {leaf: old_value for leaf, old_value in before.items() if leaf not in after}
             removed_by_override.setdefault(f"{key}={value}", {}).update(removed)
-
-    _drop_blocks_of_other_widths(tree, [key for key, _ in overrides])
 
     # Warn only of the keys that no later override has set again.
     final = leaves(tree)
@@ -120,13 +119,13 @@ def _apply(
     return tree, warnings
 
 
-def _drop_blocks_of_other_widths(tree: Tree, keys: Collection[str]) -> None:
-    """Drop the fixed ``block`` that a written configuration names, if overridden ``keys`` set its width."""
+def _drop_outdated_blocks(tree: Tree, keys: Collection[str]) -> None:
+    """Drop the fixed ``block`` of a written configuration, if ``keys`` override its width or rounding."""
     exchange = tree.get("exchange")
     codec = exchange.get("codec") if isinstance(exchange, dict) else None
     values = codec.get("values") if isinstance(codec, dict) else None
     for path, section in (("exchange.codec", codec), ("exchange.codec.values", values)):
-        if not isinstance(section, dict) or f"{path}.width" not in keys or f"{path}.block" in keys:
+        if not isinstance(section, dict) or {f"{path}.width", f"{path}.rounding"}.isdisjoint(keys):
             continue
         has_fixed_block = section.get("block") in (nearest_block(2), nearest_block(4))
         if has_fixed_block and section.get("rounding") in ("nearest", "adaptive"):

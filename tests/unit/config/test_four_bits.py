@@ -119,7 +119,7 @@ def test_another_width_takes_its_own_block_in_place_of_the_written_one():
     tree = yaml.safe_load(dump_config(config(exchange={"codec": "fourbit"})))
     assert make_config(tree, ["exchange.codec.width=2"]).exchange.codec.block == 256
     stochastic = make_config(tree, ["exchange.codec.width=2", "exchange.codec.rounding=stochastic"])
-    assert stochastic.exchange.codec.block == 64
+    assert stochastic.exchange.codec.block == 512
     with pytest.raises(ConfigError, match="has blocks of 256"):
         make_config(tree, ["exchange.codec.block=64", "exchange.codec.width=2"])
 
