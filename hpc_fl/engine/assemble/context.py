@@ -21,7 +21,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FAILURE, SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import ROUNDED_DATA, how_to_accept
+from hpc_fl.config.accept import ROUNDED_DATA, SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.ambiguous import require_clear_settings
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
@@ -402,6 +402,7 @@ def _with_training(
             placed, transport, accepted, state_costs_privacy=state_costs_privacy
         )
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
+    may_have_state = bool(kept_attributes) or SHARED_ATTRIBUTES in config.accept
     training_placement, store = place_training(
         config, algorithm.strategy, parties, flat, work, given.callbacks, transport, kept_attributes
     )
@@ -418,7 +419,7 @@ def _with_training(
         party_names=parties.names,
         accepted=accepted,
         moves_parties=training_placement.division is not None,
-        keeps_attributes=bool(kept_attributes) or not state_costs_privacy,
+        keeps_attributes=may_have_state or not state_costs_privacy,
         resumed=placed.before.resumed,
     )
 

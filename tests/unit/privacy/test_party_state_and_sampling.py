@@ -96,6 +96,44 @@ def test_an_attribute_that_no_step_reads_keeps_the_amplification(tmp_path, monke
     assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
 
 
+class Centring(nn.Linear):
+    last_mean = 0.0
+
+    def forward(self, x):
+        outputs = super().forward(x - self.last_mean)
+        if self.training:
+            self.last_mean = x.mean().item()
+        return outputs
+
+
+class CountingSteps(nn.Linear):
+    steps = 0
+
+    def forward(self, x):
+        self.steps += self.training and torch.is_grad_enabled()
+        return super().forward(x) * (1 + self.steps)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("model", "ranks", "accept"),
+    [(Centring, 2, []), (CountingSteps, 1, []), (CountingSteps, 1, ["shared_attributes"])],
+    ids=["a party on each rank", "only with gradients", "accepted"],
+)
+def test_a_carried_number_ends_the_amplification(model, ranks, accept, tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.privacy.account.epsilon_of", lambda *_: 0.1)
+    x = torch.randn(30, 5, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(30) % 2
+    data = hpc_fl.from_arrays("rows", x, y, x, y, classes=2)
+    asked = sampled(partition="shuffle", parties=2, cohort={"name": "uniform", "size": 1}, accept=accept)
+
+    def train(transport):
+        hpc_fl.train(asked, model=lambda: model(5, 2), dataset=data, transport=transport, run_dir=tmp_path)
+
+    run_ranks(ranks, train)
+    assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "add_or_remove"
+
+
 def test_state_that_one_rank_registers_later_withdraws_the_amplification(tmp_path):
     def train(transport):
         session = Session(sampled(), transport, run_dir=tmp_path)

@@ -82,6 +82,8 @@ def check_attributes(
     # Where keeping a value has a price, the trial must tell a counter from a value that no step reads.
     may_move = transport.size > 1 and why_parties_stay(config) is None
     rules = replace(rules, tries_all=may_move or state_costs_privacy)
+    if state_costs_privacy:  # A party that has the module to itself carries state in it too.
+        rules = replace(rules, resets=True)
 
     # Each of two batches finds what a step on the other has left.
     batches = _two_batches(store)
@@ -94,7 +96,7 @@ def check_attributes(
             attributes.rules = replace(rules, example=partial(second.map, torch.clone))
             attributes.enter(0)
             batch = first.to(model.input_device).map(torch.clone)
-            with suppress(Exception), torch.no_grad(), eager_trial():
+            with suppress(Exception), torch.set_grad_enabled(state_costs_privacy), eager_trial():
                 model.run(batch.inputs, batch.targets)
             attributes.leave(0, 0)
             attributes.enter(1)
