@@ -191,7 +191,7 @@ def plan(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
 ) -> None:
-    """Predict each device's peak memory, and show the stages of a split model."""
+    """Predict a run's memory and disk space, and a split's stages."""
     from hpc_fl.engine.advice.header import describe_codec
     from hpc_fl.engine.advice.residuals import residual_advice
     from hpc_fl.engine.assemble import MemoryPlan
