@@ -54,7 +54,11 @@ STATEFUL = {
     "centred_clipping": {"exchange.aggregator": {"name": "centred_clipping", "radius": 0.01}},
     "lottery": example("training.prune=lottery"),
     "keep_optimizer": {"training.keep_optimizer": True, "training.optimizer.momentum": 0.5},
-    "function": {"training.local": "support.local_functions:regression", "training.optimizer.momentum": 0.5},
+    "function": {
+        "training.local": "support.local_functions:regression",
+        "training.batches": "converted",
+        "training.optimizer.momentum": 0.5,
+    },
     "personal": {"training.personal": ["*bias"]},
     "schedule": example("training.schedule"),
     "stragglers": example("training.stragglers"),

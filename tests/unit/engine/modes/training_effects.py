@@ -65,7 +65,8 @@ def schedule_halves_the_step_in_each_round(probe):
 
 @checks("training.local")
 def the_function_takes_the_steps(probe):
-    assert_updates(probe.run({"training.local": "support.local_functions:tripled"}).updates, 3 * UPDATE)
+    settings = {"training.local": "support.local_functions:tripled", "training.batches": "converted"}
+    assert_updates(probe.run(settings).updates, 3 * UPDATE)
 
 
 @checks("training.optimizer_groups")
