@@ -2,6 +2,7 @@
 
 import threading
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import pytest
@@ -133,7 +134,8 @@ def test_push_and_pull_intervals_work_in_real_time(tmp_path: Path) -> None:
     strategy = {"name": "fedbuff", "buffer": 2}
     run(solo(), tmp_path, rounds=40, strategy=strategy, training=TRAINING, pace=pace)
     records = read_jsonl(tmp_path / "metrics.jsonl")
-    assert records[-1]["loss"] < 0.8 * records[0]["loss"]
+    # A single round's loss swings with the order in which the non-IID parties happen to arrive.
+    assert median(record["loss"] for record in records[20:]) < 0.8 * records[0]["loss"]
     assert any(record["staleness"] for record in records)
 
 
