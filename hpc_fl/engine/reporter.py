@@ -108,7 +108,9 @@ class RoundReporter:
             record["reached"] = reached
 
         while self._rounds.warnings:
-            self._recorder.emit(Notice(f"warning: {self._rounds.warnings.pop(0)}"))
+            text = self._rounds.warnings.pop(0)
+            self._rounds.emitted_warnings.add(text)
+            self._recorder.emit(Notice(f"warning: {text}"))
         watched = [notice for watch in self._watches for notice in watch.notices(record)]
         for notice in (*round_notices(rounds_done, finished.cohort, finished.result, causes), *watched):
             self._recorder.emit(notice)

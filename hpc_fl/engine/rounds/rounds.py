@@ -71,6 +71,7 @@ class Rounds(ABC):
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         warnings: Texts that rank 0 has yet to emit, which it does with the next record.
+        emitted_warnings: The texts that rank 0 has emitted, and that other ranks may also have shown.
         registry: All state that outlives a round. A subclass registers its components when it is built.
     """
 
@@ -92,6 +93,7 @@ class Rounds(ABC):
         self.params = self.model.values.clone()
         self.causes: dict[int, str] = {}
         self.warnings: list[str] = []
+        self.emitted_warnings: set[str] = set()
         self.registry = StateRegistry()
 
     def _register_local_training(self, optimizer: OptimizerSpec) -> None:

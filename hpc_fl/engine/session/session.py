@@ -479,6 +479,7 @@ class Session:
         if gate_of(world) is not None:  # A site's warnings may describe its data, and stay on its console.
             return
         by_rank = allgather_json(world, self._shown_warnings) if of_all_ranks else [self._shown_warnings]
+        self._stored_warnings |= self.federation.rounds.emitted_warnings
         for text in chain(*by_rank):
             if text not in self._stored_warnings:
                 self._stored_warnings.add(text)
