@@ -111,9 +111,13 @@ def horovod():
     hvd.shutdown()
     return size
 
+def leave():
+    dist.barrier()  # gloo fails if a rank closes a group to which its peer is still connecting.
+    dist.destroy_process_group()
+
 def mesh():
     size = party_mesh(1).size()
-    dist.destroy_process_group()
+    leave()
     return size
 
 def diloco():
@@ -137,7 +141,7 @@ def trainer():
     arguments = TrainingArguments("out", use_cpu=True, report_to=[])
     federate(Trainer(torch.nn.Linear(2, 1), arguments, train_dataset=[0, 1]), every=1)
     if dist.is_initialized():
-        dist.destroy_process_group()
+        leave()
     return arguments.world_size
 
 def lightning():
@@ -149,7 +153,7 @@ def lightning():
     Trainer(strategy=strategy, accelerator="cpu", devices=devices, logger=False, enable_checkpointing=False)
     strategy.setup_environment()
     size = dist.get_world_size()
-    dist.destroy_process_group()
+    leave()
     return size
 
 def report(entry):
