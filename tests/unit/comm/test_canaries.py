@@ -54,7 +54,6 @@ DECLARED = {
 }
 NOISE = [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 1.0, "where": "distributed"}]
 OPTIONS = {
-    "no subject": SECURE | {"data.subject": None},
     "student": SECURE | {"student": {"model": "logistic", "steps": 2}},
     "paillier": {"exchange.secure": {"by": "paillier"}},
     "ckks": {"exchange.secure": {"by": "ckks"}},
@@ -111,6 +110,13 @@ def finished(tmp_path_factory):
     consortium.tables[SITE][50]["outcome"] = TEXTS["rare class"]
     consortium.train(SECURE | {"data.positive": "dead", "trace": True})
     return consortium
+
+
+def test_no_canary_leaves_with_the_refusal_of_a_repeated_identifier(tmp_path):
+    consortium = Consortium(tmp_path)
+    consortium.train(SECURE | {"data.subject": None}, fails=True)
+    assert "seems to identify people" in consortium.printed[f"rank {SITE}"]
+    assert consortium.leaks() == set()
 
 
 def test_notes_that_quote_a_cell_are_shown_at_the_site(finished):
@@ -230,7 +236,7 @@ def test_no_canary_leaves_with_an_error_in_a_table(tmp_path):
     ("owner", "name", "error"),
     [
         (Federation, "report", KeyError(TEXTS["odd cell"])),
-        (checkpoint, "_write_part", OSError(28, "No space left on device", TEXTS["directory"])),
+        (checkpoint, "write_part", OSError(28, "No space left on device", TEXTS["directory"])),
         (session_request, "verify_shared_key", ConfigError(TEXTS["directory"])),
     ],
     ids=["traceback in a round", "checkpoint", "before the folder is known"],
