@@ -301,12 +301,12 @@ def test_an_error_of_one_host_costs_only_its_worker(tmp_path, monkeypatch, capfd
     settings = SCAFFOLD | {"checkpoint": {"every": 1}}
     calls = iter(range(1000))
     expected = undisturbed(tmp_path, **settings)
-    owner, name = (LoopExecutor, "_train_one") if where == "training" else (checkpoint, "_write_part")
+    owner, name = (LoopExecutor, "_train_one") if where == "training" else (checkpoint, "write_part")
 
-    def failing(*arguments, real=getattr(owner, name)):  # noqa: B008
+    def failing(*arguments, real=getattr(owner, name), **options):  # noqa: B008
         if next(calls) == 7:
             raise OSError(errno.ESTALE, "Stale file handle")
-        return real(*arguments)
+        return real(*arguments, **options)
 
     monkeypatch.setattr(owner, name, failing)
     run = survive(tmp_path, 3, {}, **settings)
