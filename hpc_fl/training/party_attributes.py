@@ -3,11 +3,13 @@
 Each party starts from the module as it was built, with what callbacks have set since. It keeps its own
 *plain values* from round to round: numbers, flags, ``requires_grad``, generators, and lists of these. Tensors
 and other objects are reset, which is right for a cache or a stored activation. A trial shows whether the
-reset changes the module's outputs, and the module is refused if it does.
+reset changes the module's outputs, and the module is refused if it does. So is one that collects tensors,
+which may be a log or a memory bank. Keeping them for each party would put a log's samples into checkpoints.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -35,7 +37,7 @@ _FAILED: Final = "the forward pass has failed"
 
 @dataclass(frozen=True)
 class AttributeRules:
-    """What happens to the attributes that a party sets.
+    """The treatment of the attributes that a party sets.
 
     Attributes:
         example: Returns a few samples for a trial, or None.
@@ -43,6 +45,7 @@ class AttributeRules:
         keeps: Whether a party keeps its plain values. One that moves between ranks cannot.
         advice: The last sentence of a refusal.
         tries_all: Whether a plain value is kept only if a trial shows that later steps may read it.
+        whole_steps: Whether a party's steps include the loss, which may empty a list that ``forward`` fills.
     """
 
     example: Callable[[], Batch | None]
@@ -50,6 +53,7 @@ class AttributeRules:
     keeps: bool
     advice: str
     tries_all: bool = False
+    whole_steps: bool = True
 
 
 class PartyAttributes:
@@ -219,6 +223,8 @@ class PartyAttributes:
             return
         assert self._start is not None
         with trial(self._model.module):  # The trials inside it make no copy of the weights.
+            if self.rules.resets and self.rules.whole_steps:
+                self._require_no_growth(changes, batch)
             if self._output_with(changes, batch)[0] is _FAILED:
                 # What the party has left may suit only its batch size, so the example leaves its own instead.
                 self._start.restore(_plain_places(changes))
@@ -227,6 +233,32 @@ class PartyAttributes:
             self._carried |= self._advancing(batch)
             if self.rules.resets:
                 self._compare(changes, batch)
+
+    def _require_no_growth(self, changes: Mapping[Place, Change], batch: Batch) -> None:
+        """Raise ModelError if the party has left tensors in a place to which each call adds more."""
+        assert self.rules is not None
+        assert self._start is not None
+        with trial(self._model.module, weights=False):
+            self._start.restore(_plain_places(changes))  # A queue that is full would not grow.
+            self._output(batch)
+            # Sizes may follow a counter or a generator, so the same second call is made twice.
+            alone = self._elements_after_call(_plain_places(self._start.changes()), batch)
+            added = self._elements_after_call(self._start.changes(), batch) - alone
+        if growing := added & alone & _tensor_elements(changes):
+            raise ModelError(
+                f"the model adds tensors to {few(sorted(growing))} in every call, and the parties of a rank "
+                "share one module. If it reads them later, as from a memory bank, keep them in a buffer "
+                "(register_buffer) with the rule local in training.buffers. If they are only a log, remove "
+                "it, or accept that the returned model holds all parties' entries, without any privacy. "
+                f"{self.rules.advice}"
+            )
+
+    def _elements_after_call(self, keep: Collection[Place], batch: Batch) -> Counter[str]:
+        assert self._start is not None
+        with trial(self._model.module, weights=False):
+            self._start.restore(keep)
+            self._output(batch)
+            return _tensor_elements(self._start.changes())
 
     def _compare(self, changes: Mapping[Place, Change], batch: Batch) -> None:
         """Keep all plain values if the outputs need them, and raise ModelError if they need more."""
@@ -284,6 +316,21 @@ class PartyAttributes:
 
 def _plain_places(changes: Mapping[Place, Change]) -> set[Place]:
     return {place for place, change in changes.items() if _is_plain(place.key) and _is_plain(change.value)}
+
+
+def _tensor_elements(changes: Mapping[Place, Change]) -> Counter[str]:
+    """Count the elements of the tensors and arrays that are reset, by attribute or by whole container."""
+    elements = Counter[str]()
+    assigned = {str(place) for place, change in changes.items() if place.path == change.layer}
+    for place in changes.keys() - _plain_places(changes):
+        value, layer = changes[place]
+        is_attribute = place.path == layer
+        name = str(place if is_attribute else Place(place.path))
+        if name in assigned and not is_attribute:  # The module no longer holds this container.
+            continue
+        arrays = (leaf for leaf in pytree.tree_leaves(value) if isinstance(leaf, Tensor | np.ndarray))
+        elements[name] += sum(array.numel() if isinstance(array, Tensor) else array.size for array in arrays)
+    return elements
 
 
 def _is_plain(value: object) -> bool:

@@ -22,7 +22,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.models.changing_frozen import require_no_write_at_sites, with_changing_frozen
+from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
@@ -98,6 +98,12 @@ def module_for_parties(
     else:
         built = kept.get((device, parties.dataset.classes), build)
 
+    if built.rewritten:
+        raise ModelError(
+            f"the model rewrites {few(built.rewritten)} when it is called in another mode. The run loads "
+            "other weights between calls, so they would be rewritten wrongly. Compute such values in "
+            "forward without storing them, or for RWKV pass rescale_every=0 to from_pretrained."
+        )
     if built.initialised and FIRST_CALL not in (*asked.accept, *before.accepted):
         raise ModelError(
             f"the model initialises {few(built.initialised)} at its first call. Each new party would reset "
@@ -105,7 +111,6 @@ def module_for_parties(
             f"{how_to_accept(FIRST_CALL, asked.accept)}"
         )
 
-    require_no_write_at_sites(asked, built, parties, world, {*asked.accept, *before.accepted})
     built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:
         kept.keep_frozen(built)

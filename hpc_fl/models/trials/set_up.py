@@ -27,10 +27,44 @@ from hpc_fl.models.trials.undo import record_tensors, trial
 def call_in_both_modes(module: nn.Module, call: ModelCall, inputs: object, targets: Tensor | None) -> None:
     """Call the module in evaluation and in training mode, with the same random numbers in each such call."""
     for training in (False, True):
-        copied_inputs = pytree.tree_map_only(Tensor, torch.clone, inputs)
-        # A model may work in only one mode.
-        with suppress(Exception), restored_generators(), torch.no_grad(), eager_trial():
-            call(module.train(training), copied_inputs, targets)
+        with suppress(Exception):  # A model may work in only one mode.
+            _call(module.train(training), call, inputs, targets)
+
+
+def rewritten_for_each_mode(
+    module: nn.Module, names: Collection[str], call: ModelCall, inputs: object, targets: Tensor | None
+) -> tuple[str, ...]:
+    """Return those of the parameters ``names`` that a call rewrites whenever the mode has changed.
+
+    RWKV halves weights for evaluation and doubles them for training. Its flag for that would outlast the
+    weights, since a run loads other ones between the calls.
+    """
+
+    def written(*, training: bool) -> set[str]:
+        module.train(training)
+        before = {name: digest(module.get_parameter(name)) for name in names}
+        _call(module, call, inputs, targets)
+        return {name for name in names if digest(module.get_parameter(name)) != before[name]}
+
+    if not names:
+        return ()
+    rewritten: set[str] = set()
+    with suppress(Exception), trial(module):
+        written(training=False)
+        for_training = written(training=True)
+        values = {name: module.get_parameter(name).detach().to("cpu", copy=True) for name in for_training}
+        for_evaluation = written(training=False)
+        # Load weights as a run does. A constraint or a scratch tensor is then written again.
+        for name, value in values.items():
+            module.get_parameter(name).data.copy_(value)
+        rewritten = (for_training & for_evaluation) - written(training=False)
+    return tuple(sorted(rewritten))
+
+
+def _call(module: nn.Module, call: ModelCall, inputs: object, targets: Tensor | None) -> None:
+    copied_inputs = pytree.tree_map_only(Tensor, torch.clone, inputs)
+    with restored_generators(), torch.no_grad(), eager_trial():
+        call(module, copied_inputs, targets)
 
 
 def make_set_up(module: nn.Module, call: Callable[[], object], other_call: Callable[[], object]) -> list[str]:

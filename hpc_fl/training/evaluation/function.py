@@ -151,7 +151,7 @@ class IsolatedFunction:
         if initialised:
             raise ModelError(
                 f"the model initialises {few(initialised)} at its first call, which no run makes with both "
-                f"local= and evaluate=. {FIRST_CALL_ADVICE}"
+                f"local= and evaluate=. {FIRST_CALL_ADVICE} For RWKV, pass rescale_every=0 instead."
             )
         return scores
 

@@ -1,8 +1,9 @@
 """The executor that hands each party's local training to the user's own function."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import isfinite, nan
 from typing import Any, Literal, TypeAlias
 
@@ -16,8 +17,10 @@ from hpc_fl.core.flat.casts import UncastTensors
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
-from hpc_fl.models.trials.object_state import ObjectState
+from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
+from hpc_fl.models.trials.object_state import ObjectState, Place
 from hpc_fl.models.trials.preserve import Digest, digest_in_place
+from hpc_fl.models.trials.repeated_initialisation import initialised_by, layers_with_flags, writing_calls
 from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
@@ -141,7 +144,8 @@ class FunctionExecutor(LoopExecutor):
     """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop.
 
     The parties share one module, so whatever the function changes besides the weights is undone after it.
-    ``form`` is the value of ``training.batches``.
+    ``form`` is the value of ``training.batches``. With ``first_call_advice``, which ends the message, a layer
+    is refused if it initialises the trained weights again.
     """
 
     def __init__(
@@ -154,11 +158,14 @@ class FunctionExecutor(LoopExecutor):
         *,
         form: Literal["loader", "converted"] | None = None,
         party_names: Sequence[str] = (),
+        first_call_advice: str | None = None,
     ) -> None:
         super().__init__(model, store, work, buffers)
         self._function = function
         self._form = form
         self._party_names = party_names
+        self._first_call_advice = first_call_advice
+        self._undone: list[Place] | None = None  # What the function's first call has set.
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
         self._frozen = self._parameters.keys() & model.frozen().keys()
@@ -194,10 +201,14 @@ class FunctionExecutor(LoopExecutor):
         context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer, name)
 
         try:
+            writes: dict[str, partial[Any]] = {}
             with ExitStack() as opened:
                 cast_for = model.module if self._form is None else None
                 batches = Batches(feed, party_id, self.before_step, opened, model.input_device, cast_for)
-                metrics = self._call(batches, context, received) if len(batches) else {}
+                metrics: dict[str, float] = {}
+                if len(batches):
+                    with self._watching_layers(feed.round_) as writes:
+                        metrics = self._call(batches, context, received)
             has_state = state or party_id in buffers.function_state
             # The state may hold views of the weights, which are about to be overwritten with the update.
             packed = pack_state(state, devices) if has_state else None
@@ -211,6 +222,12 @@ class FunctionExecutor(LoopExecutor):
                 f"training.local: the function has changed the {few(unrestored)} object in the model, "
                 "which cannot be undone for the next party. Create it in the function, or use context.state."
             )
+        if initialised := initialised_by(model.module, writes):
+            raise ModelError(
+                f"the model initialises {few(initialised)} at its first call, and so again in each call of "
+                f"local=, after which its attributes are undone. {FIRST_CALL_ADVICE} Make that call in "
+                f"training mode. {self._first_call_advice}"
+            )
 
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
@@ -219,6 +236,25 @@ class FunctionExecutor(LoopExecutor):
         losses = torch.full((1,), loss, dtype=torch.float32, device=model.device)
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
+
+    @contextmanager
+    def _watching_layers(self, round_: int) -> Iterator[dict[str, partial[Any]]]:
+        """Yield the :func:`writing_calls` of the layers whose flags are undone.
+
+        The first call of the function shows these layers. They are watched in one call after round 0.
+        """
+        if self._first_call_advice is None:
+            yield {}
+        elif self._undone is None:
+            yield {}
+            self._undone = list(self._untouched.changes())
+        elif round_ and self._undone:
+            module = self._model.module
+            with writing_calls(module, layers_with_flags(module, self._undone)) as calls:
+                yield calls
+            self._undone = []
+        else:
+            yield {}
 
     def _call(self, batches: Batches, context: LocalContext, received: Tensor) -> dict[str, float]:
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""

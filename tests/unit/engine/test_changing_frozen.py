@@ -230,11 +230,11 @@ def train_sites(model, folder, rounds=2, **changes):
     return run_ranks(2, site, 60)[0].model.state_dict()
 
 
-def test_sites_refuse_a_teacher_before_round_1_with_advice_that_gives_plain_fedavg(tmp_path, caplog):
+def test_sites_refuse_a_teacher_in_round_1_with_advice_that_gives_plain_fedavg(tmp_path, caplog):
     with pytest.raises(SystemExit):
         train_sites(Taught, tmp_path / "refused")
-    assert "forward changes the frozen parameter teacher" in caplog.text
-    assert not (tmp_path / "refused" / "metrics.jsonl").exists()
+    assert "has changed the frozen parameter teacher" in caplog.text
+    assert not list((tmp_path / "refused").rglob("model.safetensors"))
 
     expected = Taught(buffer=True)
     model = partial(deepcopy, deepcopy(expected))
@@ -250,6 +250,14 @@ def test_sites_refuse_a_teacher_before_round_1_with_advice_that_gives_plain_feda
     training = SITE_TRAINING | {"buffers": {"teacher": "mean"}}
     train_sites(model, tmp_path / "run", rounds=1, training=training)
     torch.testing.assert_close(train_sites(model, tmp_path / "run", training=training), expected.state_dict())
+
+
+@pytest.mark.parametrize("model", [LATE, Taught], ids=["late", "mostly frozen"])
+def test_sites_refuse_a_write_that_no_trial_would_find(model, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("hpc_fl.models.trials.frozen_writes.has_small_frozen_part", lambda _: False)
+    with pytest.raises(SystemExit):
+        train_sites(model, tmp_path, rounds=8)
+    assert "accept=[frozen_parameters_differ]" in caplog.text
 
 
 @pytest.mark.parametrize("model", [Overwritten, partial(Taught, "clamped")], ids=["overwritten", "clamped"])

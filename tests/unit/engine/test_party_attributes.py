@@ -2,6 +2,7 @@
 
 import json
 import random
+from collections import deque
 from copy import deepcopy
 from functools import partial
 from types import SimpleNamespace
@@ -28,6 +29,10 @@ SITES = {name: (x, Y, x[:4] + 1, Y[:4]) for name, x in zip("abcd", X, strict=Tru
 STEPS = 3
 TRAINING = {"executor": "loop", "epochs": STEPS, "optimizer": {"name": "SGD", "lr": 0.1}}
 SAMPLED = {"cohort": {"name": "uniform", "size": 2}}
+PRIVATE = {
+    "strategy": {"weighting": "equal"},
+    "exchange": {"transforms": [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 1.0}]},
+}
 
 
 class Net(nn.Module):
@@ -163,7 +168,34 @@ def caches_its_input(net, hidden):
     return hidden - net.cache.setdefault("mean", hidden.detach().mean(0))
 
 
+def adds_to_a_list(net, hidden):
+    net.bank.append(hidden.detach())
+    return hidden
+
+
+def adds_an_array(net, hidden):
+    net.bank = [*(net.bank or ()), hidden.detach().numpy()]
+    return hidden
+
+
+def adds_to_a_dictionary(net, hidden):
+    net.bank[len(net.bank)] = hidden.detach()
+    return hidden
+
+
+def adds_to_a_tensor(net, hidden):
+    net.bank = torch.cat([net.bank, hidden.detach()])
+    return hidden
+
+
+def stores_more_in_each_step(net, hidden):
+    net.steps += 1
+    net.stored = hidden.detach().repeat(net.steps, 1)
+    return hidden
+
+
 MODELS = {
+    "activation of changing size": partial(Net, stores_more_in_each_step, steps=0),
     "counter": partial(Net, counts, steps=0),
     "counter after a warm-up": partial(Net, warms_up, steps=0),
     "tensor counter": partial(Net, counts, steps=torch.tensor(0)),
@@ -240,10 +272,7 @@ def test_a_counter_counts_only_its_partys_steps(settings, tmp_path, monkeypatch)
         {"exchange": {"topology": "ring"}},
         {"exchange": {"codec": "onebit"}},
         {"strategy": "distil"},
-        {
-            "strategy": {"weighting": "equal"},
-            "exchange": {"transforms": [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 1.0}]},
-        },
+        PRIVATE,
     ],
     ids=["background", "gossip", "codec noise", "distillation", "private"],
 )
@@ -328,6 +357,37 @@ def test_state_that_is_read_only_after_a_warm_up_is_refused_then(tmp_path):
         train(partial(Net, partial(carries, after=6), steps=0, state=torch.zeros(4)), tmp_path)
 
 
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("adds", "bank"),
+    [
+        (adds_to_a_list, []),
+        (adds_to_a_list, deque(maxlen=STEPS + 1)),
+        (adds_an_array, None),
+        (adds_to_a_dictionary, {}),
+        (adds_to_a_tensor, torch.zeros(0, 4)),
+    ],
+    ids=["list", "queue", "arrays", "dictionary", "tensor"],
+)
+def test_a_bank_that_is_not_read_yet_is_refused_and_a_log_can_be_accepted(adds, bank, tmp_path):
+    model = partial(Net, adds, bank=bank)
+    with pytest.raises(ModelError, match=r"adds tensors to bank in.*rule local.*log.*shared_attributes"):
+        train(model, tmp_path / "refused")
+    trained = train(model, tmp_path / "accepted", settings={"accept": ["shared_attributes"]})
+    torch.testing.assert_close(trained.state_dict(), fedavg(model))
+
+
+def test_a_list_that_the_rest_of_the_step_empties_is_no_bank(tmp_path):
+    def adds_until_backward(net, hidden):
+        net.stored = hidden
+        if hidden.requires_grad:
+            hidden.register_hook(lambda _: setattr(net, "bank", []))
+        return adds_to_a_list(net, hidden)
+
+    model = partial(Net, adds_until_backward, bank=[])
+    torch.testing.assert_close(train(model, tmp_path).state_dict(), fedavg(model))
+
+
 def test_the_advice_for_carried_state_gives_the_weights_of_separate_copies(tmp_path):
     model = partial(Net, carries, steps=0, state=nn.Buffer(torch.zeros(4), persistent=False))
     trained = train(model, tmp_path / "a", settings={"training": TRAINING | {"buffers": {"state": "local"}}})
@@ -405,6 +465,38 @@ def test_a_cache_that_a_change_of_mode_clears_is_harmless(tmp_path):
 
     model = partial(Cached, scales, cache=None)
     torch.testing.assert_close(train(model, tmp_path).state_dict(), fedavg(model))
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("case", ["whole", "frozen", "private"])
+def test_rwkv_is_refused_while_it_rescales_its_weights_for_each_mode(case, tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.models.trials.undo.has_small_frozen_part", lambda _: False)
+    transformers = pytest.importorskip("transformers")
+    tokens = torch.randint(20, (4, 6), generator=torch.Generator().manual_seed(0))
+    rows = [{"input_ids": row, "labels": row} for row in tokens]
+
+    def run(rescale_every):
+        sizes = {"vocab_size": 20, "hidden_size": 8, "num_hidden_layers": 2, "use_cache": False}
+        model = transformers.RwkvForCausalLM(transformers.RwkvConfig(**sizes, rescale_every=rescale_every))
+        model.rwkv.requires_grad_(case != "frozen")
+        settings = {"rounds": 1, "training": TRAINING, "telemetry": QUIET}
+        config = hpc_fl.make_config(settings | PRIVATE if case == "private" else settings)
+        dataset = hpc_fl.from_torch({"a": rows, "b": rows}, rows)
+        folder = tmp_path / str(rescale_every)
+        return hpc_fl.train(config, model=lambda: model, dataset=dataset, run_dir=folder, transport=solo())
+
+    with pytest.raises(ModelError, match=r"rewrites rwkv.blocks.1.*rescale_every=0"):
+        run(1)
+    result = run(0)
+    assert result.model.eval()(tokens, labels=tokens).loss.item() == pytest.approx(result.loss)
+
+
+def test_a_frozen_parameter_that_each_call_overwrites_is_not_rewritten_for_the_mode(tmp_path):
+    def shifts(net, hidden):
+        return hidden + net.shift.fill_(float(net.training))
+
+    model = partial(Net, shifts, shift=nn.Parameter(torch.zeros(4), requires_grad=False))
+    torch.testing.assert_close(train(model, tmp_path).head.weight, fedavg(model)["head.weight"])
 
 
 def test_a_trial_restores_tensors_attributes_freezing_and_generators():

@@ -134,6 +134,25 @@ def test_a_carried_number_ends_the_amplification(model, ranks, accept, tmp_path,
     assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "add_or_remove"
 
 
+def test_a_carried_tensor_is_refused_even_if_each_party_has_a_rank(tmp_path, caplog):
+    class CentringColumns(nn.Linear):
+        last_mean = 0.0
+
+        def forward(self, x):
+            outputs = super().forward(x - self.last_mean)
+            self.last_mean = x.mean(0)
+            return outputs
+
+    x = torch.randn(30, 5, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(30) % 2
+    data = hpc_fl.from_arrays("rows", x, y, x, y, classes=2)
+    asked = sampled(partition="shuffle", parties=2, cohort={"name": "uniform", "size": 1})
+    arguments = {"model": lambda: CentringColumns(5, 2), "dataset": data, "run_dir": tmp_path}
+    with pytest.raises(SystemExit):
+        run_ranks(2, lambda transport: hpc_fl.train(asked, transport=transport, **arguments))
+    assert "the model keeps last_mean" in caplog.text
+
+
 def test_state_that_one_rank_registers_later_withdraws_the_amplification(tmp_path):
     def train(transport):
         session = Session(sampled(), transport, run_dir=tmp_path)

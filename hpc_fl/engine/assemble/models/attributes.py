@@ -81,7 +81,7 @@ def check_attributes(
 
     # Where keeping a value has a price, the trial must tell a counter from a value that no step reads.
     may_move = transport.size > 1 and why_parties_stay(config) is None
-    rules = replace(rules, tries_all=may_move or state_costs_privacy)
+    rules = replace(rules, tries_all=may_move or state_costs_privacy, whole_steps=False)
     if state_costs_privacy:  # A party that has the module to itself carries state in it too.
         rules = replace(rules, resets=True)
 

@@ -6,7 +6,7 @@ detected in training, and is an error unless the run has a single party.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -14,20 +14,14 @@ from typing import Final
 import torch
 from torch import nn
 
-from hpc_fl.checkpoint.agreement import all_problems
 from hpc_fl.comm.control import allgather_json
-from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import FAILURE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import UNSHARED_FROZEN, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.slots import UnsplitShare
-from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.engine.assemble.data.data_privacy import is_private, is_protected
+from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ModelError, few
@@ -37,8 +31,6 @@ from hpc_fl.models.trials.frozen_writes import (
     frozen_parameters,
     overwritten_before_use,
 )
-from hpc_fl.models.trials.undo import trial
-from hpc_fl.privacy.public_batch import run_on_public_batch
 
 _TRIAL_SAMPLES: Final = 4
 """More than the first trial had, so that a write that depends on the samples shows again."""
@@ -69,52 +61,6 @@ def with_changing_frozen(
     if not config.parallel.splits:
         return replace(built, trial=replace(built.trial, changing=built.trial.changing | names))
     return replace(built, changing_frozen=names)  # Only a split without a trace keeps them apart.
-
-
-def require_no_write_at_sites(
-    config: Config, built: BuiltModule, parties: Parties, world: Transport, accepted: Collection[str]
-) -> None:
-    """Raise ModelError on all sites if ``forward`` carries state in a frozen parameter (collective).
-
-    The trial gets made-up samples, so that the refusal says nothing about a site's rows.
-    """
-    if not config.data.local or config.mode is Mode.VERTICAL or len(parties.sizes) == 1:
-        return
-    # The model's guard decides under differential privacy, and the executor of a local function has a check.
-    is_exempt = UNSHARED_FROZEN in accepted or is_private(config) or config.training.local is not None
-    problem = ""
-    if not is_exempt and (names := _carried_on_public_batch(built, parties)):
-        problem = (
-            f"forward changes the frozen parameter {few(names)}. Each site would have its own value, which "
-            f"is neither averaged nor resumed. {_ADVICE} {how_to_accept(UNSHARED_FROZEN, config.accept)}"
-        )
-    summary = f"the model of rank {world.rank} changes a frozen parameter"
-    if problems := all_problems(declare(world, FAILURE), problem, summary):
-        raise ModelError(problems)
-
-
-def _carried_on_public_batch(built: BuiltModule, parties: Parties) -> list[str]:
-    """Return the frozen parameters that ``forward`` changes on made-up samples, and that it reads."""
-    module = built.module
-    if not frozen_parameters(module):
-        return []
-    like = example_of(parties.dataset.train, _TRIAL_SAMPLES, next(module.parameters()).device)
-    if like.has_objects:  # Their tensors cannot be replaced.
-        return []
-    carried: list[str] = []
-
-    def try_batch(batch: Batch) -> None:
-        forward = partial(built.trial.call, inputs=batch.inputs, targets=batch.targets)
-        names = sorted(changed_in_trial(module, forward))
-        if not names:
-            return
-        with trial(module, weights=False):
-            module.train()
-            if overwritten_before_use(module, UnsplitShare(), names, partial(forward, module)) is False:
-                carried.extend(names)
-
-    run_on_public_batch(try_batch, like)
-    return carried
 
 
 def make_frozen_watch(

@@ -7,7 +7,7 @@ deferred module has weights that take no memory until they are placed on their d
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -74,7 +74,7 @@ from hpc_fl.models.trials.forward import (
     without_trial,
 )
 from hpc_fl.models.trials.preserve import ModuleState
-from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up
+from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up, rewritten_for_each_mode
 from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
@@ -113,6 +113,7 @@ class BuiltModule:
         fallback: Why a module that was to be deferred was built in host memory instead, or None.
         findings: What the module wrote to itself in the trial of a run with noise.
         initialised: The tensors that the module's first call initialises.
+        rewritten: The parameters that a call rewrites whenever the mode has changed.
         sets_attributes: Whether ``forward`` has changed Python attributes in the trial.
         has_node_masks: Whether the samples are graphs with a ``train_mask``.
         warnings: What the trial has shown to be wrong with the model or its data.
@@ -131,6 +132,7 @@ class BuiltModule:
     fallback: str | None
     findings: TrialFindings = field(default_factory=TrialFindings)
     initialised: tuple[str, ...] = ()
+    rewritten: tuple[str, ...] = ()
     sets_attributes: bool = False
     has_node_masks: bool = False
     warnings: tuple[str, ...] = ()
@@ -389,10 +391,19 @@ def _try_module(
     batch = example_of(source, 2, device)
     single = example_of(source, 1, device)
     probe = partial(_probe, config, module, source, batch, single, before)
+    versions = _versions(module)
+
+    def with_rewritten(built: BuiltModule, changed: Collection[str] = ()) -> BuiltModule:
+        # A write that a later one has taken back shows only in the version counter.
+        later = _versions(module)
+        written = [name for name in versions if name in changed or later.get(name) != versions[name]]
+        rewritten = rewritten_for_each_mode(module, written, built.trial.call, batch.inputs, batch.targets)
+        return replace(built, rewritten=rewritten)
+
     if guards_model(config):  # The trials run inside a guard that keeps the samples out of the module.
         trials = unguarded_trials if before.unguarded else private_trials
         with trials(module, batch) as findings:
-            built = probe()
+            built = probe() if before.earlier_model else with_rewritten(probe())
         return replace(built, findings=findings, frozen_by_set_up=frozenset(findings.frozen))
 
     if before.earlier_model:
@@ -407,9 +418,11 @@ def _try_module(
         overwrites_inputs = copies_inputs(module)
         frozen_in_trial = _frozen_names(module)
         sets_attributes = bool(record.objects.changes().keys() - follow_mode)
-        has_changed = sets_attributes or bool(record.tensors.changed().keys() - built.trial.changing)
+        changed = record.tensors.changed().keys()
+        has_changed = sets_attributes or bool(changed - built.trial.changing)
     if overwrites_inputs:
         give_copies_of_inputs(module)
+    built = with_rewritten(built, changed)
     if not has_changed:
         return built
 
@@ -425,6 +438,15 @@ def _try_module(
     return replace(
         built, initialised=initialised, sets_attributes=sets_attributes, frozen_by_set_up=frozen_by_set_up
     )
+
+
+def _versions(module: nn.Module) -> dict[str, int]:
+    """Return the version counters of the ordinary parameters, which count the writes in place."""
+    return {
+        name: parameter._version
+        for name, parameter in module.named_parameters()
+        if type(parameter) is nn.Parameter and not parameter.is_inference()
+    }
 
 
 def _probe(

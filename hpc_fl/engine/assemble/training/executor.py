@@ -14,7 +14,7 @@ from hpc_fl import data
 from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import UNSHARED_FROZEN, how_to_accept
+from hpc_fl.config.accept import FIRST_CALL, UNSHARED_FROZEN, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
@@ -195,8 +195,19 @@ def make_executor(
         function = context.function
         if context.stages is not None:
             function = context.stages.around(function)
+        # A run that calls the model has tried its first call. One rank of a split cannot repeat a call.
+        is_checkable = not context.config.calls_model and context.stages is None
+        refuses_first_call = is_checkable and FIRST_CALL not in context.accepted
+        advice = how_to_accept(FIRST_CALL, context.config.accept)
         return FunctionExecutor(
-            model, store, work, buffers, function, form=training.batches, party_names=context.party_names
+            model,
+            store,
+            work,
+            buffers,
+            function,
+            form=training.batches,
+            party_names=context.party_names,
+            first_call_advice=advice if refuses_first_call else None,
         )
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.
@@ -220,27 +231,24 @@ def make_executor(
         moves=context.moves_parties,
         keeps=context.keeps_attributes,
     )
-    refuses = shares_module and FROZEN_WRITES not in context.accepted
-    if refuses or not context.config.data.local:
-        executor.watch = make_frozen_watch(
-            model,
-            store,
-            refuses=refuses,
-            protected=context.config.data.local or is_private(context.config),
-            on_other_change=partial(_report_unshared_frozen, context),
-        )
+    executor.watch = make_frozen_watch(
+        model,
+        store,
+        refuses=shares_module and FROZEN_WRITES not in context.accepted,
+        protected=context.config.data.local or is_private(context.config),
+        on_other_change=partial(_report_unshared_frozen, context),
+    )
     return executor
 
 
 def _report_unshared_frozen(context: ExecutorContext, text: str) -> None:
-    # Whether a write happens may depend on the samples, so a site says nothing that others could read.
-    if context.config.data.local:
-        return
     # Under differential privacy, the model's guard decides on such a write.
     is_accepted = UNSHARED_FROZEN in context.accepted or is_private(context.config)
     if len(context.sizes) > 1 and not is_accepted:
         raise ModelError(f"{text} {how_to_accept(UNSHARED_FROZEN, context.config.accept)}")
-    warnings.warn(recorded(text), stacklevel=2)
+    # Whether a write happens may depend on the samples, so a site records nothing that others could read.
+    if not context.config.data.local:
+        warnings.warn(recorded(text), stacklevel=2)
 
 
 def _gradient_executor(
