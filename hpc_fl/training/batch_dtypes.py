@@ -29,7 +29,8 @@ def in_dtype_of(module: nn.Module, batches: Iterable[Any]) -> Iterator[Any]:
 def _targets_of(batch: object) -> list[object]:
     if isinstance(batch, Mapping):
         return [batch[key] for key in TARGET_KEYS if key in batch]
-    return [batch[-1]] if isinstance(batch, tuple | list) and len(batch) > 1 else []
+    # A target need not be last, as in (x, y, weight). An input that is not cast fails loudly, as in torch.
+    return list(batch[1:]) if isinstance(batch, tuple | list) else []
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype, targets: list[object]) -> Tensor:

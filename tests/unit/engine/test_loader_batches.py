@@ -271,6 +271,13 @@ def test_a_16_bit_detector_gets_its_boxes_unrounded(tmp_path):
         assert targets[0]["boxes"].tolist() == boxes.tolist()
 
 
+def test_a_16_bit_model_gets_unrounded_targets_before_the_samples_weights(tmp_path):
+    rows = [(x.float(), torch.tensor([1027.0]), torch.tensor([0.5])) for x in X]
+    data = hpc_fl.from_torch(rows, rows)
+    seen = batches_of(tmp_path, data, model=lambda: nn.Linear(3, 1, dtype=torch.bfloat16))
+    assert {(x.dtype, targets.max().item()) for x, targets, _ in seen} == {(torch.bfloat16, 1027.0)}
+
+
 def test_a_sites_negative_label_is_refused(tmp_path):
     with pytest.raises(DataError, match="label -1 is negative"):
         batches_of(tmp_path, SIGNS["arrays"](), "data.local=true", functions=["local"])
