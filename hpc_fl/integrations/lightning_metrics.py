@@ -6,6 +6,7 @@ A metric that only adds up counts, as Accuracy does, still spans all ranks, and 
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from math import nan
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -46,7 +47,7 @@ def _compute_inside(metric: Any, compute: Callable[[], Any], party: Callable[[],
     rows = sum(len(part) if isinstance(part, Tensor) and part.ndim else 1 for part in stored)
     metric.process_group = group
     try:
-        leaves, structure = tree_flatten(compute())
+        leaves, structure = tree_flatten(_without_absent_classes(metric, compute()))
     finally:
         metric.process_group = None
 
@@ -64,3 +65,31 @@ def _compute_inside(metric: Any, compute: Callable[[], Any], party: Callable[[],
     if metric.compute_with_cache:
         metric._computed = result
     return result
+
+
+def _without_absent_classes(metric: Any, score: Any) -> Any:
+    """Return an AUROC or an average precision over the party's classes, or NaN without any (collective).
+
+    torchmetrics counts a class that it cannot score as 0, and parties often lack a class.
+    """
+    kinds = _TORCHMETRICS.classification
+    is_auroc = isinstance(metric, kinds.BinaryAUROC | kinds.MulticlassAUROC | kinds.MultilabelAUROC)
+    is_precision = isinstance(metric, kinds.BinaryAveragePrecision | kinds.MultilabelAveragePrecision)
+    average = getattr(metric, "average", "macro")
+    if not (is_auroc or is_precision) or average not in ("macro", "weighted"):
+        return score
+    if not isinstance(score, Tensor):  # A subclass may return several scores.
+        return score
+
+    with metric.sync_context():
+        targets = _TORCHMETRICS.utilities.dim_zero_cat(metric.target)
+    if isinstance(metric, kinds.MulticlassAUROC):
+        positives = targets.long().bincount(minlength=metric.num_classes)
+        negatives = len(targets) - positives
+    else:
+        positives = (targets == 1).sum(0)
+        negatives = (targets == 0).sum(0)
+    is_scored = (positives > 0) & (is_precision | (negatives > 0))
+    weights = positives if average == "weighted" else positives.new_ones(positives.shape)
+    scored_share = (weights * is_scored).sum() / weights.sum()
+    return score / scored_share if is_scored.any() else score.new_tensor(nan)

@@ -2,6 +2,7 @@
 
 import pickle
 import sys
+import warnings
 from pathlib import Path
 
 import lightning
@@ -17,6 +18,7 @@ from torch import distributed as dist
 from torch.nn.utils import parameters_to_vector
 
 from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.integrations.lightning_metrics import confine_metrics
 from hpc_fl.integrations.transformers import federate
 from hpc_fl.optimizers import DiLoCo, FedAvg
 
@@ -253,6 +255,27 @@ def lightning_keeps_labels_inside_a_party():
         fit(module, training[party], FedAvg, {}, validation=sets[party], num_sanity_val_steps=0)
         assert module.trainer.callback_metrics["training"].item() == mean_auroc(training)
         assert module.trainer.callback_metrics["validation"].item() == mean_auroc(sets)
+
+
+def lightning_leaves_absent_classes_out_of_an_auroc():
+    party, place = divmod(dist.get_rank(), 3)
+    groups = [dist.new_group(ranks) for ranks in ([0, 1, 2], [3, 4, 5])]
+    kinds = torchmetrics.classification
+    binary = kinds.BinaryAUROC(), kinds.BinaryAveragePrecision()
+    multilabel = [kinds.MultilabelAUROC(5, average) for average in ("macro", "weighted", "micro")]
+    multilabel.append(kinds.MultilabelAveragePrecision(5))
+    module = torch.nn.ModuleList([*binary, kinds.MulticlassAUROC(4), *multilabel])
+    # The predictions are perfect. A rank has one class, and only the second party has the last class.
+    classes = torch.full((4,), place + party)
+    scores = torch.eye(4)[classes]
+    for metric in binary:
+        metric.update(scores[:, 3], (classes == 3).long())
+    module[2].update(scores, classes)
+    labels = torch.cat([scores, torch.ones(4, 1)], 1)  # Every row has the fifth label.
+    for metric in multilabel:
+        metric.update(labels, labels.long())
+    with confine_metrics(module, lambda: groups[party]), warnings.catch_warnings(action="ignore"):
+        assert [metric.compute().item() for metric in module] == pytest.approx([1] * 7)
 
 
 def lightning_saves_the_scored_model():

@@ -367,6 +367,7 @@ CHECKS = {
     "trainer_saves_the_scored_model": confined.trainer_saves_the_scored_model,
     "lightning_gathers_inside_a_party": confined.lightning_gathers_inside_a_party,
     "lightning_keeps_labels_inside_a_party": confined.lightning_keeps_labels_inside_a_party,
+    "lightning_skips_absent_classes": confined.lightning_leaves_absent_classes_out_of_an_auroc,
     "lightning_saves_the_scored_model": confined.lightning_saves_the_scored_model,
     "example_with_ddp": example_with_ddp,  # last, because it destroys the process group
 }
