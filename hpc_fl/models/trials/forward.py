@@ -161,7 +161,8 @@ def _forward(
     except Exception as error:
         if lacks_gradients(error) and not call.differentiates:
             return _forward(module, replace(call, differentiates=True), x, targets)
-        cause = _describe_failing_layer(module, arguments) + _first_line(error).rstrip(".")
+        reason = _first_line(error).rstrip(".") or type(error).__name__
+        cause = _describe_failing_layer(module, arguments) + reason
         raise ModelError(
             f"the model cannot take {given}: {cause}{_column_advice(x, call)}. {OWN_FUNCTIONS_ADVICE}"
         ) from error

@@ -258,6 +258,7 @@ def test_targets_that_are_the_next_tokens_are_not_shifted_by_a_loss_for_optional
             lambda self, x: self.net(x),
             r"cannot take a=\(2, 5\), b=",
         ),
+        (pair, lambda _self, _x: next(iter(())), r"cannot take.*: StopIteration\."),
     ],
 )
 def test_a_model_that_cannot_be_trained_on_the_batches_is_rejected(tmp_path, form, forward, message):
