@@ -150,6 +150,8 @@ def timed(work: Callable[[], object]) -> float:
 
 def header(name: str) -> dict[str, Any]:
     """Return the header of benchmark ``name``: hardware, load, time, package versions and commit."""
+    from hpc_fl.compression.backends import cpu
+
     return {
         "benchmark": name,
         "processor": _processor(),
@@ -157,6 +159,7 @@ def header(name: str) -> dict[str, Any]:
         "load_average": os.getloadavg()[0],
         "machine": platform.machine(),
         "gpu": _gpu(),
+        "kernels": cpu().name,
         "time": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         **versions(),
     }
@@ -199,10 +202,12 @@ _VERDICT: Final = {None: "", True: "holds", False: "FAILS"}
 
 def caption(head: dict[str, Any]) -> str:
     """Format a benchmark's header as one line."""
+    # The ranks warn of the slow kernels too, but a benchmark does not show their output.
+    kernels = ", WITHOUT THE COMPILED KERNELS" if head["kernels"] == "reference" else ""
     return (
         f"bench {head['benchmark']}: {head['processor']}, {head['cores']} cores, "
         f"load {head['load_average']:.1f}, torch {head['packages']['torch']}, "
-        f"commit {(head['commit'] or 'unknown')[:9]}"
+        f"commit {(head['commit'] or 'unknown')[:9]}{kernels}"
     )
 
 

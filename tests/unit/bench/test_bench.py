@@ -22,7 +22,8 @@ from benchmarks.__main__ import app
 from benchmarks.accuracy import run as run_accuracy
 from benchmarks.memory import config_for
 from hpc_fl.bench import BENCHMARKS, run_benchmark
-from hpc_fl.bench.record import TITLES, Record, header, interleave, print_records, write_records
+from hpc_fl.bench.record import TITLES, Record, caption, header, interleave, print_records, write_records
+from hpc_fl.compression.backends import cpu
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError, HpcFlError
 
@@ -82,6 +83,13 @@ def test_interleave_alternates_subject_and_baseline(block: int, order: str) -> N
     medians = interleave(ours, theirs, times=4, block=block)
     assert "".join(calls) == order
     assert medians == [2.5, 25.0]  # the warm-up does not count
+
+
+@pytest.mark.parametrize("kernels", ["native", "reference"])
+def test_the_caption_says_if_the_slow_kernels_are_measured(kernels, monkeypatch):
+    monkeypatch.setenv("HPC_FL_BACKEND", kernels)
+    monkeypatch.setattr("hpc_fl.compression.backends.cpu", cpu.__wrapped__)
+    assert ("WITHOUT THE COMPILED KERNELS" in caption(header("round"))) == (kernels == "reference")
 
 
 def test_the_file_has_a_header_and_the_promised_keys(tmp_path: Path) -> None:
