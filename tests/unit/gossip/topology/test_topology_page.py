@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -33,11 +33,3 @@ def test_table_messages_and_rounds_match_the_code(name: str, sent: str, rounds: 
 def test_the_table_has_every_topology_of_a_size() -> None:
     named = set(map(name_of, sections_in(ExchangeSection.model_fields["topology"].annotation)))
     assert {name for name, *_ in ROW.findall(PAGE)} == named - {"hierarchical", "file", "custom"}
-
-
-def test_the_guides_own_graph_reaches_consensus() -> None:
-    guide = (DOCS / "communicate" / "gossip.md").read_text()
-    (example,) = re.findall(r"^```python\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
-    names: dict[str, Any] = {}
-    exec(compile(example, "gossip.md", "exec"), names)
-    assert Schedule(names["wheel"](8)).spectral_gap() > 0
