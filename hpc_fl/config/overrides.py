@@ -22,7 +22,7 @@ Override = tuple[str, Any]
 
 @dataclass(frozen=True)
 class Origin:
-    """What the overrides behind a configuration did. It does not count when configurations are compared.
+    """The effects of the overrides behind a configuration. Comparisons of configurations ignore them.
 
     Attributes:
         warnings: The keys that the overrides dropped, as sentences.
