@@ -20,6 +20,7 @@ UNAPPLIED_MASKS: Final = "unapplied_node_masks"
 UNDECLARED_MESSAGES: Final = "undeclared_messages"
 SHARED_ATTRIBUTES: Final = "shared_attributes"
 FIRST_CALL: Final = "initialisation_at_first_call"
+RESTARTED_COUNTERS: Final = "counters_restart"
 UNSHARED_FROZEN: Final = "frozen_parameters_differ"
 UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 TEST_ROWS_IN_TRAINING: Final = "test_rows_in_training"
@@ -34,6 +35,7 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",
     SHARED_ATTRIBUTES: "The parties of a rank share the tensors that `forward` keeps in plain attributes.",
     FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
+    RESTARTED_COUNTERS: "Under `local=`, the counters in the model's attributes start again in each round.",
     UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
     UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
     TEST_ROWS_IN_TRAINING: "The run holds out rows that overlap those it trains on, or has trained on.",

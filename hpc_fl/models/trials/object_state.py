@@ -247,7 +247,7 @@ class ObjectState:
             if obj.flags.writeable and not (self._is_light and obj.nbytes > _LIGHT_BYTES):
                 self._watch(Place(path), obj.copy, partial(np.copyto, obj), _same_bytes)
             return ()
-        if (accessors := _generator_accessors(obj)) is not None:
+        if (accessors := generator_accessors(obj)) is not None:
             self._watch(Place(path), *accessors, eq)
             return ()
 
@@ -342,7 +342,7 @@ def _write_slot(slot: Any, obj: object, value: object) -> None:
         slot.__set__(obj, value)
 
 
-def _generator_accessors(obj: object) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+def generator_accessors(obj: object) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
     """Return the functions that read and write a random generator's state as plain values."""
     as_lists = partial(pytree.tree_map_only, np.ndarray, np.ndarray.tolist)
     match obj:

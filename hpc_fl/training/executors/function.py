@@ -21,6 +21,7 @@ from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
 from hpc_fl.models.trials.object_state import ObjectState, Place
 from hpc_fl.models.trials.preserve import Digest, digest_in_place
 from hpc_fl.models.trials.repeated_initialisation import initialised_by, layers_with_flags, writing_calls
+from hpc_fl.models.trials.restarted_counters import CounterCheck
 from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
@@ -145,7 +146,8 @@ class FunctionExecutor(LoopExecutor):
 
     The parties share one module, so whatever the function changes besides the weights is undone after it.
     ``form`` is the value of ``training.batches``. With ``first_call_advice``, which ends the message, a layer
-    is refused if it initialises the trained weights again.
+    is refused if it initialises the trained weights again. With ``counter_advice``, so is one whose counter
+    starts again.
     """
 
     def __init__(
@@ -159,12 +161,15 @@ class FunctionExecutor(LoopExecutor):
         form: Literal["loader", "converted"] | None = None,
         party_names: Sequence[str] = (),
         first_call_advice: str | None = None,
+        counter_advice: str | None = None,
     ) -> None:
         super().__init__(model, store, work, buffers)
         self._function = function
         self._form = form
         self._party_names = party_names
         self._first_call_advice = first_call_advice
+        self._counter_advice = counter_advice
+        self._counters = CounterCheck(model.module)
         self._undone: list[Place] | None = None  # What the function's first call has set.
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
@@ -207,6 +212,8 @@ class FunctionExecutor(LoopExecutor):
                 batches = Batches(feed, party_id, self.before_step, opened, model.input_device, cast_for)
                 metrics: dict[str, float] = {}
                 if len(batches):
+                    if self._counter_advice is not None:
+                        opened.enter_context(self._counters.watching(party_id))
                     with self._watching_layers(feed.round_) as writes:
                         metrics = self._call(batches, context, received)
             has_state = state or party_id in buffers.function_state
@@ -217,17 +224,7 @@ class FunctionExecutor(LoopExecutor):
             loss = metrics.pop("loss", 0.0) if is_valid else nan
         finally:
             unrestored = list(map(str, self._untouched.restore()))
-        if unrestored:
-            raise ModelError(
-                f"training.local: the function has changed the {few(unrestored)} object in the model, "
-                "which cannot be undone for the next party. Create it in the function, or use context.state."
-            )
-        if initialised := initialised_by(model.module, writes):
-            raise ModelError(
-                f"the model initialises {few(initialised)} at its first call, and so again in each call of "
-                f"local=, after which its attributes are undone. {FIRST_CALL_ADVICE} Make that call in "
-                f"training mode. {self._first_call_advice}"
-            )
+        self._require_harmless_undo(unrestored, writes)
 
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
@@ -236,6 +233,27 @@ class FunctionExecutor(LoopExecutor):
         losses = torch.full((1,), loss, dtype=torch.float32, device=model.device)
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
+
+    def _require_harmless_undo(self, unrestored: list[str], writes: dict[str, partial[Any]]) -> None:
+        """Raise ModelError if undoing the function's attributes has failed, or changes the training."""
+        if unrestored:
+            raise ModelError(
+                f"training.local: the function has changed the {few(unrestored)} object in the model, "
+                "which cannot be undone for the next party. Create it in the function, or use context.state."
+            )
+        if initialised := initialised_by(self._model.module, writes):
+            raise ModelError(
+                f"the model initialises {few(initialised)} at its first call, and so again in each call of "
+                f"local=, after which its attributes are undone. {FIRST_CALL_ADVICE} Make that call in "
+                f"training mode. {self._first_call_advice}"
+            )
+        if counters := self._counters.restarted():
+            raise ModelError(
+                f"the model advances {few(counters)} in every call, but its attributes are undone after "
+                "each call of local=, so every round starts from the same value. Make a number a buffer "
+                "(register_buffer) with the rule local in training.buffers, and draw random numbers from "
+                f"torch's global generator. {self._counter_advice}"
+            )
 
     @contextmanager
     def _watching_layers(self, round_: int) -> Iterator[dict[str, partial[Any]]]:

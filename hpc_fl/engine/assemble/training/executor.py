@@ -14,7 +14,7 @@ from hpc_fl import data
 from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import FIRST_CALL, UNSHARED_FROZEN, how_to_accept
+from hpc_fl.config.accept import FIRST_CALL, RESTARTED_COUNTERS, UNSHARED_FROZEN, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
@@ -195,10 +195,6 @@ def make_executor(
         function = context.function
         if context.stages is not None:
             function = context.stages.around(function)
-        # A run that calls the model has tried its first call. One rank of a split cannot repeat a call.
-        is_checkable = not context.config.calls_model and context.stages is None
-        refuses_first_call = is_checkable and FIRST_CALL not in context.accepted
-        advice = how_to_accept(FIRST_CALL, context.config.accept)
         return FunctionExecutor(
             model,
             store,
@@ -207,7 +203,9 @@ def make_executor(
             function,
             form=training.batches,
             party_names=context.party_names,
-            first_call_advice=advice if refuses_first_call else None,
+            # A run that calls the model has tried its first call.
+            first_call_advice=None if context.config.calls_model else _advice_of_check(FIRST_CALL, context),
+            counter_advice=_advice_of_check(RESTARTED_COUNTERS, context),
         )
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.
@@ -239,6 +237,13 @@ def make_executor(
         on_other_change=partial(_report_unshared_frozen, context),
     )
     return executor
+
+
+def _advice_of_check(entry: str, context: ExecutorContext) -> str | None:
+    """Return how to accept what a check of the local function finds, or None if the run omits that check."""
+    if entry in context.accepted or context.stages is not None:  # One rank of a split cannot repeat a call.
+        return None
+    return how_to_accept(entry, context.config.accept)
 
 
 def _report_unshared_frozen(context: ExecutorContext, text: str) -> None:

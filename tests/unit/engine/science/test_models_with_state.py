@@ -152,7 +152,7 @@ def test_a_constraint_beside_a_counter_is_no_initialisation(train, assigns):
         torch.manual_seed(0)
         return CountingMaxNorm(assigns=assigns)
 
-    assert_two_plain_steps(own_functions(train, model), model)
+    assert_two_plain_steps(own_functions(train, model, "accept=[counters_restart]"), model)
 
 
 @pytest.mark.parametrize("flag", [None, torch.tensor(0)], ids=["none", "tensor"])
@@ -186,7 +186,7 @@ def test_a_constraint_in_every_second_step_is_no_initialisation(train):
             one_step(model.train(), batches, context)
 
     expected = Periodic(X.shape[1], Y.shape[1])
-    trained = own_functions(train, partial(deepcopy, expected), local=four_steps)
+    trained = own_functions(train, partial(deepcopy, expected), "accept=[counters_restart]", local=four_steps)
     for _ in range(2):
         four_steps(expected, None, None)
     torch.testing.assert_close(trained.state_dict(), expected.state_dict())
