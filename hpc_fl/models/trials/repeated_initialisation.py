@@ -75,6 +75,10 @@ class _FirstCall:
         self._digests: list[Digest] | None = None
         self._has_begun = False
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Keep the party's batch out of a copy or a pickle of the model, which has the hooks too."""
+        return _FirstCall, ()
+
     def before(self, layer: nn.Module, _args: object) -> None:
         if torch.compiler.is_compiling() or not layer.training or (self._has_begun and self.call is None):
             return

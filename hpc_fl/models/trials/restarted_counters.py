@@ -6,6 +6,7 @@ steps of a warm-up. The check only observes, so a trial that fails finds nothing
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from inspect import getattr_static
 from typing import Any
 
@@ -14,7 +15,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
-from hpc_fl.core.generators import restored_generators
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.trials.object_state import generator_accessors
 from hpc_fl.models.trials.undo import trial
@@ -24,7 +24,10 @@ class CounterCheck:
     """Notes which numbers the function's first call changes, and watches these in a party's second call."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._layers = dict(module.named_modules())
+        # A metric of torchmetrics counts its updates, and is meant to start again in each round.
+        self._layers = {
+            name: layer for name, layer in module.named_modules() if "_update_count" not in vars(layer)
+        }
         self._changed: dict[str, set[str]] | None = None  # The attributes, by layer.
         self._parties: set[int] = set()
         self._watches: dict[str, _LayerWatch] = {}
@@ -55,6 +58,11 @@ class CounterCheck:
         if self._changed:
             self._parties.add(party)
 
+    @property
+    def has_watched(self) -> bool:
+        """Whether :meth:`restarted` has a call to judge."""
+        return bool(self._watches)
+
     def restarted(self) -> list[str]:
         """Return the counters that the watched call has started again. Its attributes must be undone."""
         counters = []
@@ -73,6 +81,10 @@ class _LayerWatch:
         self._restarted: set[str] = set()
         self._arguments: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Keep the party's batch out of a copy or a pickle of the model, which has the hook too."""
+        return _LayerWatch, ({},)
+
     def before(self, layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if torch.compiler.is_compiling() or not layer.training:
             return
@@ -86,23 +98,28 @@ class _LayerWatch:
             self._built = {}
 
     def advancing(self, layer: nn.Module) -> list[str]:
-        """Return the restarted attributes that differ after two equal calls, unlike a cache's length."""
+        """Return the restarted attributes whose next value depends on the last, unlike a cache's length."""
         if not self._restarted:
             return []
-        with trial(layer):
-            once = self._values_after_call(layer)
-        with trial(layer):
-            first = self._values_after_call(layer)
-            second = self._values_after_call(layer)
+        advanced, first = self._call_from(layer, {})
+        _, second = self._call_from(layer, advanced)
+        differing = [key for key in first.keys() & second if first[key] != second[key]]
+        if not differing:
+            return []
         # A value that the same call does not repeat, such as its duration, is no counter.
-        return [key for key in self._restarted if once[key] == first[key] != second[key]]
+        _, repeated = self._call_from(layer, {})
+        return [key for key in differing if repeated[key] == first[key]]
 
-    def _values_after_call(self, layer: nn.Module) -> dict[str, str]:
+    def _call_from(self, layer: nn.Module, start: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+        """Repeat the call with the attributes ``start``. Return copies of their new values, and texts."""
         args, kwargs = pytree.tree_map_only(Tensor, torch.clone, self._arguments)
-        # The call may fail outside the function's autocast, but have counted before that.
-        with suppress(Exception), restored_generators(), torch.enable_grad(), eager_trial():
-            layer.train()(*args, **kwargs)
-        return _read(layer, self._restarted)
+        with trial(layer):
+            vars(layer).update(start)
+            # The call may fail outside the function's autocast, but have counted before that.
+            with suppress(Exception), torch.enable_grad(), eager_trial():
+                layer.train()(*args, **kwargs)
+            texts = _read(layer, self._restarted)
+            return {key: deepcopy(getattr_static(layer, key)) for key in texts}, texts
 
 
 def _read(holder: object, names: Iterable[str]) -> dict[str, str]:
@@ -113,7 +130,7 @@ def _read(holder: object, names: Iterable[str]) -> dict[str, str]:
             value = getattr_static(holder, name)
             if type(value) in (int, float) or isinstance(value, np.number):
                 values[name] = repr(value)
-            elif type(value) is Tensor and value.numel() == 1:
+            elif type(value) is Tensor and value.numel() == 1 and not value.requires_grad:  # No loss.
                 values[name] = repr(value.item())
             elif (accessors := generator_accessors(value)) is not None:
                 read_state, _ = accessors

@@ -36,18 +36,19 @@ def trial(module: nn.Module, *, weights: bool = True) -> Iterator[Record]:
     Yields:
         The record, which tells what the block has changed so far.
     """
-    modes = {layer: layer.training for layer in module.modules()}
+    was_training = module.training
+    modes = [(layer, layer.training) for layer in module.modules()]  # A metric's hash changes with its state.
     gradients = [(parameter, parameter.grad) for parameter in module.parameters() if not is_lazy(parameter)]
     record = Record(record_tensors(module, weights=weights), ObjectState(module, light=True))
     with restored_generators():
         try:
             yield record
-            if module.training != modes[module]:  # An override may take adapters out of the weights again.
-                module.train(modes[module])
+            if module.training != was_training:  # An override may take adapters out of the weights again.
+                module.train(was_training)
         finally:
             record.objects.restore()
             record.tensors.restore_values()
-            for layer, training in modes.items():
+            for layer, training in modes:
                 layer.training = training
             for parameter, gradient in gradients:
                 parameter.grad = gradient

@@ -241,18 +241,24 @@ class FunctionExecutor(LoopExecutor):
                 f"training.local: the function has changed the {few(unrestored)} object in the model, "
                 "which cannot be undone for the next party. Create it in the function, or use context.state."
             )
-        if initialised := initialised_by(self._model.module, writes):
+        if not writes and not self._counters.has_watched:
+            return
+        with self._isolation.party(self._model.input_device):  # Both checks repeat calls of the function.
+            initialised = initialised_by(self._model.module, writes)
+            counters = self._counters.restarted()
+        if initialised:
             raise ModelError(
                 f"the model initialises {few(initialised)} at its first call, and so again in each call of "
                 f"local=, after which its attributes are undone. {FIRST_CALL_ADVICE} Make that call in "
                 f"training mode. {self._first_call_advice}"
             )
-        if counters := self._counters.restarted():
+        if counters:
             raise ModelError(
                 f"the model advances {few(counters)} in every call, but its attributes are undone after "
-                "each call of local=, so every round starts from the same value. Make a number a buffer "
-                "(register_buffer) with the rule local in training.buffers, and draw random numbers from "
-                f"torch's global generator. {self._counter_advice}"
+                "each call of local=, so every round starts from the same value. For it to continue, make a "
+                "number a buffer (register_buffer) with the rule local in training.buffers, and draw random "
+                "numbers from torch's global generator. The restart is harmless for a round's statistic, or "
+                f"a value that your function resets. {self._counter_advice}"
             )
 
     @contextmanager

@@ -1,6 +1,7 @@
 """Counters in the attributes of a model that a local function trains."""
 
 import json
+import pickle
 import random
 import time
 from copy import deepcopy
@@ -9,10 +10,12 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+import torchmetrics
 from torch import nn
 
 import hpc_fl
 from hpc_fl.errors import ModelError
+from hpc_fl.training.executors import isolation
 
 X = torch.randn(31, 4, generator=torch.Generator().manual_seed(0))
 Y = X @ torch.tensor([[1.0], [-1.0], [2.0], [0.5]])
@@ -124,6 +127,69 @@ NO_COUNTERS = {
 def test_a_number_that_calls_only_overwrite_is_no_counter(name, tmp_path):
     model = partial(Stateful, 0, NO_COUNTERS[name], lambda _: 1)
     assert_plain_rounds(train(tmp_path, model), model)
+
+
+class Quantiser(nn.Linear):
+    """Stores a statistic that depends on a moving average, as the codebook of a VQ-VAE does."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(4, 1)
+        self.register_buffer("centre", torch.zeros(4))
+        self.distance = 0.0
+
+    def forward(self, x):
+        if self.training:
+            self.centre.lerp_(x.mean(0), 0.1)
+        self.distance = (x - self.centre).norm().item()
+        return super().forward(x)
+
+
+def test_a_statistic_of_a_moving_buffer_is_no_counter(tmp_path):
+    assert_plain_rounds(train(tmp_path, Quantiser, "training.buffers={centre: local}"), Quantiser)
+
+
+def test_a_layer_that_stores_its_loss_is_called_only_by_the_function(tmp_path):
+    calls = []
+
+    def penalty(_, x):
+        calls.append(x)
+        return x.clone().requires_grad_().square().mean()
+
+    train(tmp_path, partial(Stateful, 0.0, penalty, lambda _: 1), evaluate=evaluate)
+    assert len(calls) == 3 * 3 * 2
+
+
+def test_the_repeated_calls_are_isolated_from_other_ranks_too(tmp_path):
+    devices = []
+
+    def note_device(_, x):
+        devices.append(isolation._party.device)
+        return len(x)
+
+    train(tmp_path, partial(Stateful, 0, note_device, lambda _: 1), evaluate=evaluate)
+    assert devices == [torch.device("cpu")] * (3 * 3 * 2 + 2)
+
+
+def test_a_metric_may_count_its_updates(tmp_path):
+    def with_metric():
+        model = Stateful(0, lambda value, _: value, lambda _: 1)
+        model.error = torchmetrics.MeanSquaredError()
+        return model
+
+    local = partial(take_steps, before_step=lambda model: model.error(Y, 2 * Y))
+    assert_plain_rounds(train(tmp_path, with_metric, local=local, evaluate=evaluate), with_metric, local)
+
+
+def test_a_pickle_of_the_watched_model_holds_no_batch(tmp_path):
+    pickles = []
+
+    def local(model, batches, context):
+        take_steps(model, batches, context)
+        pickles.append(pickle.dumps(model))
+
+    train(tmp_path, Quantiser, "training.buffers={centre: local}", local=local)
+    assert not any(X.numpy().tobytes() in pickled for pickled in pickles)
 
 
 def test_a_restart_can_be_accepted_and_does_not_stop_an_older_run(tmp_path):
