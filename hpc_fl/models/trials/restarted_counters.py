@@ -6,7 +6,6 @@ steps of a warm-up. The check only observes, so a trial that fails finds nothing
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from copy import deepcopy
 from inspect import getattr_static
 from typing import Any
 
@@ -15,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.trials.object_state import generator_accessors
 from hpc_fl.models.trials.undo import trial
@@ -24,10 +24,7 @@ class CounterCheck:
     """Notes which numbers the function's first call changes, and watches these in a party's second call."""
 
     def __init__(self, module: nn.Module) -> None:
-        # A metric of torchmetrics counts its updates, and is meant to start again in each round.
-        self._layers = {
-            name: layer for name, layer in module.named_modules() if "_update_count" not in vars(layer)
-        }
+        self._layers = {name: layer for name, layer in module.named_modules() if not _is_metric(layer)}
         self._changed: dict[str, set[str]] | None = None  # The attributes, by layer.
         self._parties: set[int] = set()
         self._watches: dict[str, _LayerWatch] = {}
@@ -59,7 +56,7 @@ class CounterCheck:
             self._parties.add(party)
 
     @property
-    def has_watched(self) -> bool:
+    def has_call_to_judge(self) -> bool:
         """Whether :meth:`restarted` has a call to judge."""
         return bool(self._watches)
 
@@ -101,25 +98,33 @@ class _LayerWatch:
         """Return the restarted attributes whose next value depends on the last, unlike a cache's length."""
         if not self._restarted:
             return []
-        advanced, first = self._call_from(layer, {})
-        _, second = self._call_from(layer, advanced)
+        with trial(layer) as record:
+            for key in self._restarted:
+                value = getattr_static(layer, key)
+                if isinstance(value, Tensor):  # Restoring the tensors must not undo a count in place.
+                    setattr(layer, key, value.clone())
+            first = self._values_after_call(layer)
+            record.tensors.restore_values()  # A buffer that moves would change a statistic too.
+            second = self._values_after_call(layer)
         differing = [key for key in first.keys() & second if first[key] != second[key]]
         if not differing:
             return []
         # A value that the same call does not repeat, such as its duration, is no counter.
-        _, repeated = self._call_from(layer, {})
+        with trial(layer):
+            repeated = self._values_after_call(layer)
         return [key for key in differing if repeated[key] == first[key]]
 
-    def _call_from(self, layer: nn.Module, start: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-        """Repeat the call with the attributes ``start``. Return copies of their new values, and texts."""
+    def _values_after_call(self, layer: nn.Module) -> dict[str, str]:
         args, kwargs = pytree.tree_map_only(Tensor, torch.clone, self._arguments)
-        with trial(layer):
-            vars(layer).update(start)
-            # The call may fail outside the function's autocast, but have counted before that.
-            with suppress(Exception), torch.enable_grad(), eager_trial():
-                layer.train()(*args, **kwargs)
-            texts = _read(layer, self._restarted)
-            return {key: deepcopy(getattr_static(layer, key)) for key in texts}, texts
+        # The call may fail outside the function's autocast, but have counted before that.
+        with suppress(Exception), restored_generators(), torch.enable_grad(), eager_trial():
+            layer.train()(*args, **kwargs)
+        return _read(layer, self._restarted)
+
+
+def _is_metric(layer: nn.Module) -> bool:
+    """Return whether the layer is a metric of torchmetrics, which is meant to start again in each round."""
+    return any(base.__module__ == "torchmetrics.metric" for base in type(layer).__mro__)
 
 
 def _read(holder: object, names: Iterable[str]) -> dict[str, str]:
@@ -130,8 +135,8 @@ def _read(holder: object, names: Iterable[str]) -> dict[str, str]:
             value = getattr_static(holder, name)
             if type(value) in (int, float) or isinstance(value, np.number):
                 values[name] = repr(value)
-            elif type(value) is Tensor and value.numel() == 1 and not value.requires_grad:  # No loss.
-                values[name] = repr(value.item())
+            elif type(value) is Tensor and value.numel() == 1 and not value.requires_grad:
+                values[name] = repr(value.item())  # A tensor that requires gradients is a stored loss.
             elif (accessors := generator_accessors(value)) is not None:
                 read_state, _ = accessors
                 values[name] = repr(read_state())

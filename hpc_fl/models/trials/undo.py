@@ -37,7 +37,8 @@ def trial(module: nn.Module, *, weights: bool = True) -> Iterator[Record]:
         The record, which tells what the block has changed so far.
     """
     was_training = module.training
-    modes = [(layer, layer.training) for layer in module.modules()]  # A metric's hash changes with its state.
+    # A list, because the hash of a torchmetrics metric changes with its state.
+    modes = [(layer, layer.training) for layer in module.modules()]
     gradients = [(parameter, parameter.grad) for parameter in module.parameters() if not is_lazy(parameter)]
     record = Record(record_tensors(module, weights=weights), ObjectState(module, light=True))
     with restored_generators():

@@ -241,9 +241,9 @@ class FunctionExecutor(LoopExecutor):
                 f"training.local: the function has changed the {few(unrestored)} object in the model, "
                 "which cannot be undone for the next party. Create it in the function, or use context.state."
             )
-        if not writes and not self._counters.has_watched:
+        if not writes and not self._counters.has_call_to_judge:
             return
-        with self._isolation.party(self._model.input_device):  # Both checks repeat calls of the function.
+        with self._isolation.party(self._model.input_device):  # Both checks call layers again.
             initialised = initialised_by(self._model.module, writes)
             counters = self._counters.restarted()
         if initialised:
@@ -255,10 +255,10 @@ class FunctionExecutor(LoopExecutor):
         if counters:
             raise ModelError(
                 f"the model advances {few(counters)} in every call, but its attributes are undone after "
-                "each call of local=, so every round starts from the same value. For it to continue, make a "
+                "each call of local=, so every round starts from the same value. To keep counting, make the "
                 "number a buffer (register_buffer) with the rule local in training.buffers, and draw random "
-                "numbers from torch's global generator. The restart is harmless for a round's statistic, or "
-                f"a value that your function resets. {self._counter_advice}"
+                "numbers from torch's global generator. If the value is a round's statistic, or your "
+                f"function resets it, the restart is harmless. {self._counter_advice}"
             )
 
     @contextmanager

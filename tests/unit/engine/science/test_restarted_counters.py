@@ -72,6 +72,7 @@ COUNTERS = {
     "integer": warm_up,
     "NumPy": partial(warm_up, np.int64(0)),
     "tensor": partial(warm_up, torch.tensor(0)),
+    "in place": partial(Stateful, torch.zeros(1), lambda steps, _: steps.add_(1), float),
     "annealed": partial(Stateful, 1.0, lambda scale, _: 0.99 * scale, float),
     "read only later": partial(Stateful, 0, lambda steps, _: steps + 1, lambda steps: 1 + (steps > 1000)),
     "generator": partial(Stateful, random.Random(0), lambda rng, _: rng, random.Random.random),
@@ -169,6 +170,31 @@ def test_the_repeated_calls_are_isolated_from_other_ranks_too(tmp_path):
 
     train(tmp_path, partial(Stateful, 0, note_device, lambda _: 1), evaluate=evaluate)
     assert devices == [torch.device("cpu")] * (3 * 3 * 2 + 2)
+
+
+def test_an_attribute_may_refer_to_the_global_generator(tmp_path):
+    def noisy(generator):
+        model = Stateful(None, lambda value, _: value, lambda value: torch.rand((), generator=value))
+        model.value = generator
+        return model
+
+    through_attribute = train(tmp_path / "a", partial(noisy, torch.default_generator), evaluate=evaluate)
+    directly = train(tmp_path / "b", partial(noisy, None), evaluate=evaluate)
+    torch.testing.assert_close(through_attribute.state_dict(), directly.state_dict())
+
+
+def test_a_counter_that_begins_with_a_lazy_statistic_is_refused(tmp_path):
+    class RunningMean(nn.Linear):
+        mean = None
+        _update_count = 0  # A metric of torchmetrics has this name too.
+
+        def forward(self, x):
+            self._update_count = 1 if self.mean is None else self._update_count + 1
+            self.mean = x.mean().item()
+            return super().forward(x)
+
+    with pytest.raises(ModelError, match="advances _update_count in every call"):
+        train(tmp_path, partial(RunningMean, 4, 1), evaluate=evaluate)
 
 
 def test_a_metric_may_count_its_updates(tmp_path):
