@@ -6,8 +6,9 @@ steps of a warm-up. The check only observes, so a trial that fails finds nothing
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from inspect import getattr_static
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -18,6 +19,9 @@ from hpc_fl.core.generators import restored_generators
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.trials.object_state import generator_accessors
 from hpc_fl.models.trials.undo import trial
+
+_REPEATS: Final = 10
+"""Two unequal random draws repeat with a probability of at most 1/4, and 4 ** 10 exceeds a million."""
 
 
 class CounterCheck:
@@ -70,6 +74,14 @@ class CounterCheck:
         return sorted(counters)
 
 
+class _TwoCalls(NamedTuple):
+    """The watched attributes as texts after each of two calls, and copies of them after the second."""
+
+    first: dict[str, str]
+    second: dict[str, str]
+    last_objects: dict[str, object]
+
+
 class _LayerWatch:
     """The hook that keeps a layer's first training call, and notes which attributes began it as built."""
 
@@ -98,6 +110,23 @@ class _LayerWatch:
         """Return the restarted attributes whose next value depends on the last, unlike a cache's length."""
         if not self._restarted:
             return []
+        calls = self._call_twice(layer, {})
+        counters = {key for key in calls.first.keys() & calls.second if calls.first[key] != calls.second[key]}
+        if counters:
+            # A statistic of a hidden state also moves, but ends the same whatever value it had before.
+            skipped = self._call_twice(layer, {key: calls.last_objects[key] for key in counters})
+            counters = {key for key in counters if skipped.second[key] != calls.second[key]}
+        for _ in range(_REPEATS):
+            if not counters:
+                break
+            # A value that the same calls do not repeat, such as a duration or a draw, is no counter.
+            repeated = self._call_twice(layer, {})
+            counters = {key for key in counters if repeated.first[key] == calls.first[key]}
+            counters = {key for key in counters if repeated.second[key] == calls.second[key]}
+        return list(counters)
+
+    def _call_twice(self, layer: nn.Module, set_between: dict[str, object]) -> _TwoCalls:
+        """Repeat the kept call twice in a trial, and assign the given attributes between the calls."""
         with trial(layer) as record:
             for key in self._restarted:
                 value = getattr_static(layer, key)
@@ -105,14 +134,10 @@ class _LayerWatch:
                     setattr(layer, key, value.clone())
             first = self._values_after_call(layer)
             record.tensors.restore_values()  # A buffer that moves would change a statistic too.
+            for key, value in set_between.items():
+                setattr(layer, key, value)
             second = self._values_after_call(layer)
-        differing = [key for key in first.keys() & second if first[key] != second[key]]
-        if not differing:
-            return []
-        # A value that the same call does not repeat, such as its duration, is no counter.
-        with trial(layer):
-            repeated = self._values_after_call(layer)
-        return [key for key in differing if repeated[key] == first[key]]
+            return _TwoCalls(first, second, {key: deepcopy(getattr_static(layer, key)) for key in second})
 
     def _values_after_call(self, layer: nn.Module) -> dict[str, str]:
         args, kwargs = pytree.tree_map_only(Tensor, torch.clone, self._arguments)

@@ -75,7 +75,14 @@ COUNTERS = {
     "in place": partial(Stateful, torch.zeros(1), lambda steps, _: steps.add_(1), float),
     "annealed": partial(Stateful, 1.0, lambda scale, _: 0.99 * scale, float),
     "read only later": partial(Stateful, 0, lambda steps, _: steps + 1, lambda steps: 1 + (steps > 1000)),
+    "alternating": partial(Stateful, 0, lambda phase, _: (phase + 1) % 3, lambda phase: 1 + phase),
     "generator": partial(Stateful, random.Random(0), lambda rng, _: rng, random.Random.random),
+    "NumPy generator": partial(
+        Stateful, np.random.default_rng(0), lambda rng, _: rng, lambda rng: rng.random()
+    ),
+    "torch generator": partial(
+        Stateful, torch.Generator(), lambda rng, _: rng, lambda rng: torch.rand((), generator=rng)
+    ),
 }
 
 
@@ -148,6 +155,32 @@ class Quantiser(nn.Linear):
 
 def test_a_statistic_of_a_moving_buffer_is_no_counter(tmp_path):
     assert_plain_rounds(train(tmp_path, Quantiser, "training.buffers={centre: local}"), Quantiser)
+
+
+def test_a_statistic_of_a_hidden_state_that_each_batch_resets_is_no_counter(tmp_path):
+    class Recurrent(nn.Linear):
+        def __init__(self):
+            torch.manual_seed(0)
+            super().__init__(4, 1)
+            self.hidden = None
+            self.activity = 0.0
+
+        def forward(self, x):
+            output = super().forward(x)
+            self.hidden = output if self.hidden is None else self.hidden + output
+            self.activity = self.hidden.abs().mean().item()
+            return self.hidden
+
+    local = partial(take_steps, before_step=lambda model: setattr(model, "hidden", None))
+    assert_plain_rounds(train(tmp_path, Recurrent, local=local, evaluate=evaluate), Recurrent, local)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("seed", range(8))
+def test_a_stored_draw_of_the_scripts_own_generator_is_no_counter(seed, tmp_path):
+    generator = random.Random(seed)
+    model = partial(Stateful, -1, lambda _, _x: generator.randrange(2), lambda _: 1)
+    assert_plain_rounds(train(tmp_path, model, evaluate=evaluate), model)
 
 
 def test_a_layer_that_stores_its_loss_is_called_only_by_the_function(tmp_path):
