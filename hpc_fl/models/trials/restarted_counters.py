@@ -135,7 +135,7 @@ class _LayerWatch:
             first = self._values_after_call(layer)
             record.tensors.restore_values()  # A buffer that moves would change a statistic too.
             for key, value in set_between.items():
-                setattr(layer, key, value)
+                _assign(layer, key, value)
             second = self._values_after_call(layer)
             return _TwoCalls(first, second, {key: deepcopy(getattr_static(layer, key)) for key in second})
 
@@ -145,6 +145,18 @@ class _LayerWatch:
         with suppress(Exception), restored_generators(), torch.enable_grad(), eager_trial():
             layer.train()(*args, **kwargs)
         return _read(layer, self._restarted)
+
+
+def _assign(layer: nn.Module, key: str, value: object) -> None:
+    """Set an attribute. A generator changes in place, because other objects may draw from it too."""
+    source = generator_accessors(value)
+    target = generator_accessors(getattr_static(layer, key))
+    if source is None or target is None:
+        setattr(layer, key, value)
+        return
+    read_state, _ = source
+    _, write_state = target
+    write_state(read_state())
 
 
 def _is_metric(layer: nn.Module) -> bool:

@@ -230,6 +230,16 @@ def test_a_counter_that_begins_with_a_lazy_statistic_is_refused(tmp_path):
         train(tmp_path, partial(RunningMean, 4, 1), evaluate=evaluate)
 
 
+def test_a_generator_that_is_drawn_through_another_reference_is_refused(tmp_path):
+    def noisy():
+        model = Stateful(torch.Generator(), lambda generator, _: generator, None)
+        model.read = partial(lambda generator, _: torch.rand((), generator=generator), model.value)
+        return model
+
+    with pytest.raises(ModelError, match="advances value in every call"):
+        train(tmp_path, noisy, evaluate=evaluate)
+
+
 def test_a_metric_may_count_its_updates(tmp_path):
     def with_metric():
         model = Stateful(0, lambda value, _: value, lambda _: 1)
