@@ -131,7 +131,7 @@ class _LayerWatch:
             for key in self._restarted:
                 value = getattr_static(layer, key)
                 if isinstance(value, Tensor):  # Restoring the tensors must not undo a count in place.
-                    setattr(layer, key, value.clone())
+                    vars(layer)[key] = value.clone()
             first = self._values_after_call(layer)
             record.tensors.restore_values()  # A buffer that moves would change a statistic too.
             for key, value in set_between.items():
@@ -152,7 +152,7 @@ def _assign(layer: nn.Module, key: str, value: object) -> None:
     source = generator_accessors(value)
     target = generator_accessors(getattr_static(layer, key))
     if source is None or target is None:
-        setattr(layer, key, value)
+        vars(layer)[key] = value
         return
     read_state, _ = source
     _, write_state = target
