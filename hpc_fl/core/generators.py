@@ -20,16 +20,18 @@ def seeded_numpy(seed: int, *, enabled: bool = True) -> Iterator[None]:
     if not enabled:
         yield
         return
-    python_state = random.getstate()
-    numpy_state = np.random.get_state(legacy=False)  # noqa: NPY002
-    # NumPy takes 32 bits. They are hashed, since torch has the same algorithm and would give the same stream.
-    np.random.seed(key(seed) >> 32)  # noqa: NPY002
-    random.seed(seed)
+    with GLOBAL_GENERATORS:
+        python_state = random.getstate()
+        numpy_state = np.random.get_state(legacy=False)  # noqa: NPY002
+        # NumPy takes 32 bits. Unhashed, they would give torch's stream, which has the same algorithm.
+        np.random.seed(key(seed) >> 32)  # noqa: NPY002
+        random.seed(seed)
     try:
         yield
     finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
+        with GLOBAL_GENERATORS:
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def restored_generators() -> ExitStack:
