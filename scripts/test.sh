@@ -183,7 +183,7 @@ if [[ -s "$HPC_FL_NO_DEVICES_NOTE" ]]; then
     printf '%s\n' "== skipped: all device tests (tests/gpu). Each $(<"$HPC_FL_NO_DEVICES_NOTE")" \
         '   Without a GPU, run them in one of these ways:' \
         '   - on a CUDA build of torch over a null driver (4 GB): bash scripts/test.sh --null-cuda' \
-        '   - on the stand-in GPUs: install a CPU-only torch as tests/standin/README.md says, and repeat this command'
+        '   - on the stand-in GPUs: install what tests/standin/README.md names, and repeat this command'
 fi
 rm -f -- "$HPC_FL_NO_DEVICES_NOTE"
 conclude

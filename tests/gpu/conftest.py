@@ -17,7 +17,6 @@ from pathlib import Path
 import null_cuda
 import pytest
 import standin
-from standin.build import torch_has_gpu_backend
 from standin.runtime import library
 from support.device_selection import environment_with_gpus, only_device_tests
 
@@ -32,11 +31,10 @@ MARKERS = (
 @cache
 def _set_up_devices():
     """Provide GPUs to this process and its children. Return the reason if that is impossible."""
-    if torch_has_gpu_backend():
-        import torch
-
-        if torch.cuda.is_available():
-            return None
+    # Another process asks, because the stand-in must be installed before torch is imported.
+    has_gpus = [sys.executable, "-c", "import torch; raise SystemExit(not torch.cuda.is_available())"]
+    if not standin.installed() and subprocess.run(has_gpus, timeout=300, check=False).returncode == 0:
+        return None
     try:
         library()
         standin.install()

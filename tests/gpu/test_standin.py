@@ -222,18 +222,16 @@ def test_the_command_configures_child_processes():
 
 
 @pytest.mark.parametrize(("require", "outcome"), [("", "1 skipped"), ("all", "1 failed")])
-def test_a_cuda_build_without_a_gpu_skips_unless_required(tmp_path, require, outcome):
-    (tmp_path / "torch" / "lib").mkdir(parents=True)
-    (tmp_path / "torch" / "lib" / "libc10_cuda.so").touch()
+def test_a_machine_without_a_gpu_or_a_compiler_skips_unless_required(tmp_path, require, outcome):
+    (tmp_path / "torch").mkdir()
     (tmp_path / "torch" / "__init__.py").write_text("class cuda: is_available = bool")
     arguments = "-m", "pytest", "-p", "no:cacheprovider", __file__
     note = tmp_path / "note"
-    done = python(
-        *arguments, PYTHONPATH=str(tmp_path), HPC_FL_REQUIRE=require, HPC_FL_NO_DEVICES_NOTE=str(note)
-    )
+    variables = {"HPC_FL_REQUIRE": require, "HPC_FL_NO_DEVICES_NOTE": str(note)}
+    done = python(*arguments, PYTHONPATH=str(tmp_path), PATH=str(tmp_path), **variables)
     assert outcome in done.stdout
-    assert "needs a CPU-only torch" in done.stdout
-    assert require or "needs a CPU-only torch" in note.read_text()
+    assert "needs Linux and g++" in done.stdout
+    assert require or "needs Linux and g++" in note.read_text()
 
 
 def test_concurrent_callers_share_one_build_per_input(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Stand-in GPUs for a CPU-only torch, with a stand-in CuPy. README.md describes what they check.
+"""Stand-in GPUs for torch, with a stand-in CuPy. README.md describes what they check.
 
 Importing this package changes nothing. `install()` must be called before torch is imported.
 """

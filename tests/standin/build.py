@@ -24,10 +24,6 @@ def torch_folder():
     return Path(PathFinder.find_spec("torch").origin).parent
 
 
-def torch_has_gpu_backend():
-    return any((torch_folder() / "lib" / f"libc10_{name}.so").exists() for name in ("cuda", "hip"))
-
-
 @cache
 def compiler_version():
     return subprocess.run(["g++", "--version"], capture_output=True, text=True, timeout=60, check=True).stdout
@@ -48,8 +44,6 @@ def cached_build(inputs, build):
 def device_library():
     """Return the path of the compiled CUDA backend, or raise UnavailableError."""
     torch = torch_folder()
-    if torch_has_gpu_backend():
-        raise UnavailableError("the stand-in needs a CPU-only torch, and this one is built for GPUs")
     if sys.platform != "linux" or not shutil.which("g++"):
         raise UnavailableError("the stand-in needs Linux and g++")
 

@@ -36,7 +36,6 @@ DTYPES = {
 REDUCTIONS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX", "PREMUL_SUM")
 _DESCRIPTION_BYTES = 1024
 _PREFIX = "NCCL stand-in"
-_thread = threading.local()
 
 
 def _require(condition, message):
@@ -133,7 +132,14 @@ class _Communicator:
     """
 
     class Options:
-        __slots__ = ("_timeout", "global_ranks_in_group", "group_name", "is_high_priority_stream")
+        __slots__ = (
+            "_timeout",
+            "global_ranks_in_group",
+            "group_desc",
+            "group_name",
+            "is_high_priority_stream",
+            "lazy_init",
+        )
 
     def _set_up(self, store, rank, size):
         self._store = store
@@ -338,8 +344,9 @@ class ProcessGroupNCCL(_Communicator):
     It then counts as completed, and its `wait` raises nothing.
     """
 
-    def __init__(self, store, rank, size, options):
+    def __init__(self, store, rank, size, options, device_id=None):
         _require(isinstance(options, self.Options), "the options must be ProcessGroupNCCL.Options")
+        self.bound_device_id = device_id or torch.device("cuda", rank % torch.cuda.device_count())
         self._set_up(store, rank, size)
         self._ended = threading.Event()
         self.ends_process_on_error = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in ("1", "3")
@@ -349,15 +356,8 @@ class ProcessGroupNCCL(_Communicator):
         self._wire = None
         self._ended.set()
 
-    def _group_start(self):
-        _thread.in_group = True
-
-    def _group_end(self):
-        _thread.in_group = False
-
     def abort(self):
         _require(not self.ends_process_on_error, "abort needs TORCH_NCCL_ASYNC_ERROR_HANDLING=0")
-        self.aborted_in_group = getattr(_thread, "in_group", False)
         self._ended.set()
         wire = self._wire
         self._open = False
@@ -367,6 +367,7 @@ class ProcessGroupNCCL(_Communicator):
 
     def _prepare(self, device):
         _require(device.index == torch.cuda.current_device(), "the tensor's GPU must be current")
+        _require(device == self.bound_device_id, f"expected a tensor on {self.bound_device_id}")
         gpu = physical_gpu(device)
         if self._wire is None:  # As in torch, the first call blocks until all ranks have made theirs.
             self._wire = _connect(self._store, self._rank, self._size, timedelta(seconds=DEADLOCK_SECONDS))
@@ -393,7 +394,7 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     """The group of `init_process_group("nccl")` and `new_group`. The constructor waits for all ranks.
 
     Its ranks may share a GPU. If a peer is gone, or later than the timeout, `wait` raises DistBackendError.
-    The last argument is the timeout, or options that hold it. After `add_gloo`, as with the backend
+    The fourth argument is the timeout, or options that hold it. After `add_gloo`, as with the backend
     "cpu:gloo,cuda:nccl", host tensors go to a real gloo backend, whose order of calls is its own.
     """
 
@@ -402,7 +403,7 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     _group_name = ""
     _gloo = None
 
-    def __init__(self, store, rank, size, options=GROUP_TIMEOUT):
+    def __init__(self, store, rank, size, options=GROUP_TIMEOUT, _device=None):
         dist.ProcessGroup.__init__(self, rank, size)
         self._set_up(store, rank, size)
         self.options = self.Options()
@@ -462,7 +463,7 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
         self.shutdown()
 
     def getBackendName(self):  # noqa: N802 - torch's name
-        return "nccl"
+        return "nccl2"
 
     def getGroupName(self):  # noqa: N802 - torch keeps the name in a group's backends, and this one has none
         return self._group_name
@@ -519,9 +520,14 @@ def _with_second_backend(create):
 
 def patch_distributed():
     """Make torch.distributed report NCCL as available, and construct the stand-ins."""
-    vars(dist).update(ProcessGroupNCCL=ProcessGroupNCCL, is_nccl_available=lambda: True)
-    vars(dist.distributed_c10d).update(ProcessGroupNCCL=UserProcessGroup, _NCCL_AVAILABLE=True)
+    vars(dist).update(
+        ProcessGroupNCCL=ProcessGroupNCCL, ProcessGroupNCCL2=ProcessGroupNCCL, is_nccl_available=lambda: True
+    )
     c10d = dist.distributed_c10d
+    vars(c10d).update(
+        ProcessGroupNCCL=UserProcessGroup, ProcessGroupNCCL2=UserProcessGroup, _NCCL_AVAILABLE=True
+    )
+    c10d._maybe_attach_flight_recorder = lambda *_: None  # It needs a backend that is written in C++.
     c10d._new_process_group_helper = _with_second_backend(c10d._new_process_group_helper)
     torch.cuda.nccl.version = lambda: (2, 29, 0)  # torch's checkpoints log it.
     register = dist._register_comm_hook

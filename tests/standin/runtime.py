@@ -51,7 +51,7 @@ def library():
         raise UnavailableError(f"STANDIN_GPUS must be between 1 and {MAX_DEVICES}, got {DEVICE_COUNT}")
     path = device_library()
     try:
-        ctypes.CDLL(torch_folder() / "lib" / "libtorch_cpu.so")
+        ctypes.CDLL(torch_folder() / "lib" / "libtorch.so")  # A CUDA build registers its own backend first.
         loaded = ctypes.PyDLL(path)
     except OSError as error:
         raise UnavailableError(f"this torch cannot load the stand-in: {error}") from error

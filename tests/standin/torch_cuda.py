@@ -1,4 +1,4 @@
-"""Register the CUDA operators, and fill in the parts of torch.cuda that a CPU-only build lacks."""
+"""Register the CUDA operators, and replace the parts of torch.cuda that need a driver."""
 
 import os
 from functools import partial
@@ -63,6 +63,15 @@ def patch_torch():
 
 
 def _register_operators():
+    registered = torch._C._dispatch_get_registrations_for_dispatch_key
+    on_host = set(registered("CPU")) | DEVICE_DEPENDENT
+    for operator in on_host | set(registered("CUDA")):
+        namespace, name = operator.split("::")
+        if namespace == "aten":
+            # An operator that has a kernel only for CUDA gets its generic one, if there is any.
+            library().register(operator.encode(), operator not in on_host or name.split(".")[0] in VIEWS)
+    # Autograd must see the steps of the generic kernel, because only GPUs have its backward operator.
+    _python_kernels.impl("_fused_rms_norm", torch.library.fallthrough_kernel, "AutogradCUDA")
     _python_kernels.impl("native_dropout", _dropout, "CUDA")
     _python_kernels.impl("mm.dtype_out", _mm_with_dtype, "CUDA")  # Only GPUs have these two.
     _python_kernels.impl("addmm.dtype_out", _addmm_with_dtype, "CUDA")
@@ -72,11 +81,6 @@ def _register_operators():
     for key in ("CUDA", "AutogradCUDA"):  # torch's recurrent layers use these cells on CUDA only.
         _python_kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
         _python_kernels.impl("_thnn_fused_gru_cell", _gru_cell, key)
-    registered = torch._C._dispatch_get_registrations_for_dispatch_key
-    for operator in (set(registered("CPU")) | DEVICE_DEPENDENT) - set(registered("CUDA")):
-        namespace, name = operator.split("::")
-        if namespace == "aten":
-            library().register(operator.encode(), name.split(".")[0] in VIEWS)
 
 
 def _dropout(x, p, _train):

@@ -1,6 +1,8 @@
-// Registers a CUDA backend in a CPU-only torch, and exports the C interface that runtime.py loads.
+// Registers a CUDA backend in torch, in place of any that the build has, and exports the C interface that runtime.py loads.
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include "dispatch.h"
@@ -103,12 +105,20 @@ C10_REGISTER_GUARD_IMPL(CUDA, Guard);
 extern "C" {
 void standin_initialize(int64_t devices) {
     device_count = devices;
-    SetAllocator(kCUDA, &device_allocator);
+    SetAllocator(kCUDA, &device_allocator, UINT8_MAX);
+    // In a CUDA build, the choice of a fused attention and DDP's timer would call the driver.
+    at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
+    c10d::TimerRegistry()->Register(kCUDA, [](Device) { return std::unique_ptr<c10d::Timer>(); }, REGISTRY_PREFERRED);
 }
-void standin_register(const char* op, bool view) {
+void standin_register(const char* op, bool on_device) {
     using torch::CppFunction;
+    // torch warns of the first kernel that is replaced.
+    struct : WarningHandler {
+        void process(const Warning&) override {}
+    } silence;
+    const WarningUtils::WarningHandlerGuard silenced(&silence);
     static auto* library = new torch::Library(torch::Library::IMPL, "aten", DispatchKey::CUDA, __FILE__, __LINE__);
-    if (view) library->impl(op, CppFunction::makeFromBoxedFunction<&run_view>());
+    if (on_device) library->impl(op, CppFunction::makeFromBoxedFunction<&run_on_device>());
     else if (!std::strcmp(op, "aten::copy_")) library->impl(op, CppFunction::makeFromBoxedFunction<&run_copy>());
     else library->impl(op, CppFunction::makeFromBoxedFunction<&run_operator>());
 }
@@ -138,5 +148,5 @@ int64_t standin_copy_steps(Step* to, int64_t room) { return copy_steps(to, room)
 
 namespace at {
 using CUDAHooks = standin::Hooks;
-REGISTER_CUDA_HOOKS(CUDAHooks)
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks)
 }  // namespace at

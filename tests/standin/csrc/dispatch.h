@@ -188,8 +188,8 @@ private:
 
 static void run_operator(const OperatorHandle& op, Stack* stack) { Call(op, *stack).run(true); }
 
-// The CPU kernels of views only change metadata, so they work on device tensors.
-static void run_view(const OperatorHandle& op, Stack* stack) { op.callBoxedForDispatchKey(DispatchKey::CPU, *stack); }
+// Views only change metadata, and generic kernels only call other operators, so both work on device tensors.
+static void run_on_device(const OperatorHandle& op, Stack* stack) { op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack); }
 
 static void run_copy(const OperatorHandle& op, Stack* stack) {
     const Tensor to = stack->end()[-3].toTensor(), from = stack->end()[-2].toTensor();

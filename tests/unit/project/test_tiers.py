@@ -64,10 +64,10 @@ def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(ru
 
 
 def test_the_last_lines_say_why_the_device_tests_were_skipped_and_how_to_run_them(run_script):
-    done, _ = run_script("scripts/test.sh", NO_DEVICES="needs a CPU-only torch")
+    done, _ = run_script("scripts/test.sh", NO_DEVICES="needs Linux and g++")
     assert done.returncode == 0, done.stderr
     *_, note, _verdict = done.stdout.split("== ")
-    assert all(text in note for text in ("skipped", "needs a CPU-only torch", "--null-cuda", "stand-in"))
+    assert all(text in note for text in ("skipped", "needs Linux and g++", "--null-cuda", "stand-in"))
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_the_last_lines_say_why_the_device_tests_were_skipped_and_how_to_run_the
     ],
 )
 def test_the_last_line_has_the_verdict_and_the_passed_tests_of_all_sessions(run_script, failing, verdict):
-    done, _ = run_script("scripts/test.sh", FAIL=failing, NO_DEVICES="needs a CPU-only torch")
+    done, _ = run_script("scripts/test.sh", FAIL=failing, NO_DEVICES="needs Linux and g++")
     assert done.stdout.splitlines()[-1] == f"== {verdict}"
     assert (done.returncode == 0) == verdict.startswith("PASSED")
 
