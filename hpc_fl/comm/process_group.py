@@ -1,4 +1,4 @@
-"""The backends, timeout and store of a torch ProcessGroup, which no public function reveals."""
+"""The backends and the timeout of a torch ProcessGroup, for which torch has no public functions."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
-
-from hpc_fl.errors import ConfigError
 
 
 def backends_of(group: dist.ProcessGroup) -> dict[str, Any]:
@@ -40,13 +38,12 @@ def timeout_of(group: dist.ProcessGroup) -> float | None:
     return max((limit.total_seconds() for limit in limits if limit), default=None)
 
 
-def store_of(group: dist.ProcessGroup) -> Store:
-    """Return the store of a process group. Raises ConfigError if this torch does not reveal it."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    if (backend_and_store := dist.distributed_c10d._world.pg_map.get(group)) is None:
-        raise ConfigError(
-            f"a ProcessGroup that was constructed directly needs torch 2.9, and this is {torch.__version__}. "
-            "Create the group with init_process_group or new_group, or upgrade torch."
-        )
-    return backend_and_store[1]
+def new_backend(
+    backend_type: Any, store: Store, rank: int, size: int, options: Any, device: torch.device | None
+) -> Any:
+    """Construct a backend. One of NCCL serves ``device``, and connects at its first operation."""
+    if backend_type != getattr(dist, "ProcessGroupNCCL2", None):
+        return backend_type(store, rank, size, options)
+    # This implementation, the default since torch 2.15, would connect at once, on the GPU numbered `rank`.
+    options.lazy_init = True
+    return backend_type(store, rank, size, options, device)

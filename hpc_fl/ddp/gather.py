@@ -13,7 +13,6 @@ from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.group import GroupTransport
-from hpc_fl.comm.process_group import store_of
 from hpc_fl.comm.transport import wait_until
 from hpc_fl.core.state import flatten_state
 from hpc_fl.ddp.checkpoint import Checkpoint
@@ -83,7 +82,7 @@ def gather_bytes(
 
 def _wait_for_all(transport: GroupTransport, timeout: float) -> None:
     """Let rank 0 wait for the others in the group's store, since a collective could not be taken back."""
-    store = store_of(transport.group)
+    store = transport.group.get_group_store()
     keys = {rank: f"{transport.members.name}/gather/{rank}" for rank in range(1, transport.size)}
     if transport.rank > 0:
         store.add(keys[transport.rank], 1)

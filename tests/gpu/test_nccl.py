@@ -306,6 +306,10 @@ def test_a_late_wait_for_an_aborted_sum_raises(victim, monkeypatch):
         request = t.split(t.rank // 2).iallreduce(x)
         works = list(request.future.result(30)) if t.rank < 2 else []
         communicators = list(t._nccl._communicators.values())
+        if t.rank == 0:  # As in NCCL, one abort may end only after the other has begun.
+            together = threading.Barrier(2, timeout=20)
+            for communicator in communicators:
+                communicator.abort = lambda abort=communicator.abort: (together.wait(), abort())
         launched.wait(30)
         if t.rank == victim:
             t._mesh.abandon()
@@ -314,7 +318,8 @@ def test_a_late_wait_for_an_aborted_sum_raises(victim, monkeypatch):
             assert works[0].wait()
             with pytest.raises(DeadRanksError):
                 request.wait()
-            assert [one.aborted_in_group for one in communicators] == [True, True]
+            assert len(communicators) == 2
+            assert not together.broken
 
     monkeypatch.setattr(nccl.ProcessGroupNCCL, "_compare_with_all", stuck_in_pairs)
     on_gpus(3, rank)

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from hpc_fl.comm.process_group import backends_of, store_of, timeout_of
+from hpc_fl.comm.process_group import backends_of, new_backend, timeout_of
 from hpc_fl.errors import ConfigError
 
 _SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.ProcessGroup, Members]]]] = (
@@ -98,32 +98,31 @@ def _create(
     ranks = parts[part_index]
     is_registered = dist.is_initialized() and group in dist.distributed_c10d._world.pg_map
     is_the_job = is_registered and group.size() == dist.get_world_size()
-    can_construct = all(backend.name().upper() in _CONSTRUCTED for backend in backends.values())
+    can_construct = all(_kind(backend) in _CONSTRUCTED for backend in backends.values())
     if not is_the_job or (can_construct and not register):
         return _construct(group, ranks, name, backends)
 
     world_ranks = dist.get_process_group_ranks(group)
     create = partial(dist.new_group, timeout=_timeout(group), backend=dist.get_backend(group))
-    subgroup: dist.ProcessGroup
     if can_construct:
         subgroup = create([world_ranks[rank] for rank in ranks], use_local_synchronization=True)
     else:  # Other backends, such as MPI, need all ranks for each part.
         subgroup = [create([world_ranks[rank] for rank in part]) for part in parts][part_index]
-    return subgroup
+    return cast("dist.ProcessGroup", subgroup)  # This rank is a member.
 
 
 def _construct(
     group: dist.ProcessGroup, ranks: Sequence[int], name: str, backends: Mapping[str, Any]
 ) -> dist.ProcessGroup:
     """Construct a subgroup from copies of ``backends``, since ``new_group`` needs all ranks of the job."""
-    store = PrefixStore(name, store_of(group))
+    store = PrefixStore(name, group.get_group_store())
     rank = ranks.index(group.rank())
     subgroup: Any = dist.ProcessGroup(store, rank, len(ranks))
     copies: dict[str, Any] = {}
     for device_type, backend in backends.items():
         # One gloo backend serves both "cpu" and "cuda". torch would drop a second copy at once, and so close
         # its connections while a slower peer is still waiting for them.
-        kind = backend.name().upper()
+        kind = _kind(backend)
         if kind not in copies:
             copies[kind] = _copy_backend(
                 backend, PrefixStore(kind, store), rank, len(ranks), name, _timeout(group)
@@ -138,7 +137,7 @@ def _construct(
 
 def _copy_backend(backend: Any, store: Store, rank: int, size: int, name: str, timeout: timedelta) -> Any:
     """Return a new backend of the same kind, which finds its ``size`` ranks through ``store``."""
-    kind = backend.name().upper()
+    kind = _kind(backend)
     if kind not in _CONSTRUCTED:
         raise ConfigError(
             f"subgroups of a process group with only some of the job's ranks need gloo or NCCL, but its "
@@ -152,7 +151,13 @@ def _copy_backend(backend: Any, store: Store, rank: int, size: int, name: str, t
         options._devices = backend.options._devices
     if hasattr(options, "group_name"):  # The flight recorder tells the groups apart by it.
         options.group_name = name
-    return type(backend)(store, rank, size, options)
+    return new_backend(type(backend), store, rank, size, options, getattr(backend, "bound_device_id", None))
+
+
+def _kind(backend: Any) -> str:
+    """Return the name of a backend's type. Since 2.15, torch calls its NCCL backend "nccl2"."""
+    name: str = backend.name().upper()
+    return "NCCL" if name == "NCCL2" else name
 
 
 def _timeout(group: dist.ProcessGroup) -> timedelta:

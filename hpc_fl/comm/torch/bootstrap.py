@@ -32,7 +32,7 @@ from hpc_fl.comm.launchers import (
     claim_launch,
     launched,
 )
-from hpc_fl.comm.process_group import store_of, timeout_of, uses_nccl
+from hpc_fl.comm.process_group import timeout_of, uses_nccl
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.introduction import host_of, introduce
 from hpc_fl.comm.torch.mesh import connection_errors
@@ -84,7 +84,7 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
     """
     rank = group.rank()
     size = group.size()
-    store = store_of(group)
+    store = group.get_group_store()
     nccl = uses_nccl(group)
     timeout = timeout or timeout_of(group)
     if size == 1 or group not in dist.distributed_c10d._world.pg_group_ranks:

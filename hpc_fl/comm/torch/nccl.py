@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache
 from hashlib import blake2b
@@ -21,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.mirror import device_tensor, gpus_of
+from hpc_fl.comm.process_group import new_backend
 from hpc_fl.comm.torch.group import Group
 from hpc_fl.comm.torch.launch_order import LaunchOrder
 from hpc_fl.comm.torch.mailbox import Channel, Scope
@@ -118,7 +119,7 @@ class Nccl:
         def launch() -> Any:
             try:
                 with posted.stream(part):
-                    return call(self._communicator(tuple(members)))
+                    return call(self._communicator(tuple(members), part.device))
             except TransportError:
                 raise
             except RuntimeError as error:
@@ -155,7 +156,7 @@ class Nccl:
             self._notices.add(reason)
             logger.warning("GPU tensors are staged through host memory instead of NCCL, because %s.", reason)
 
-    def _communicator(self, members: tuple[tuple[int, int], ...]) -> Any:
+    def _communicator(self, members: tuple[tuple[int, int], ...], gpu: torch.device) -> Any:
         """Return the communicator of these (rank, GPU) pairs, and create it on first use."""
         if members not in self._communicators:
             backend: Any = dist.ProcessGroupNCCL
@@ -166,7 +167,7 @@ class Nccl:
             rank = [member for member, _ in members].index(self._mesh.rank)
             store = PrefixStore(name, self._mesh.store)
             with _without_error_handling():
-                self._communicators[members] = backend(store, rank, len(members), options)
+                self._communicators[members] = new_backend(backend, store, rank, len(members), options, gpu)
         communicator = self._communicators.get(members)
         if self.is_broken:  # The abort may have come before this communicator.
             self._abort_if_broken()
@@ -182,23 +183,21 @@ class Nccl:
         if not self.is_broken:
             return
         self.order.fail(DeadRanksError(ABORTED, ()))
-        with self._aborting, ExitStack() as group:
+        with self._aborting:
             taken = [self._communicators.pop(members, None) for members in list(self._communicators)]
-            communicators = [communicator for communicator in taken if communicator is not None]
-            if len(communicators) > 1:  # Outside of one NCCL group, their aborts can wait for each other.
-                communicators[0]._group_start()
-                group.callback(communicators[0]._group_end)
-            for communicator in communicators:
-                communicator.abort()
+            # An abort can wait for another communicator's operation, so all of them run at once.
+            aborts = [threading.Thread(target=communicator.abort) for communicator in filter(None, taken)]
+            for abort in aborts:
+                abort.start()
+            for abort in aborts:
+                abort.join()
 
     def _close(self) -> None:
         self.order.fail(TransportError("NCCL: the transport is closed"))
         self.order.join()
         while self._communicators:
             _, communicator = self._communicators.popitem()
-            # In torch 2.6, the method is named _shutdown.
-            shutdown = getattr(communicator, "shutdown", None) or communicator._shutdown
-            shutdown()
+            communicator.shutdown()
 
 
 @contextmanager

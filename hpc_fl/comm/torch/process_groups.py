@@ -10,7 +10,7 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
-from hpc_fl.comm.process_group import backends_of, store_of, timeout_of, uses_nccl
+from hpc_fl.comm.process_group import backends_of, timeout_of, uses_nccl
 from hpc_fl.comm.torch.mesh import Lease, first_line
 from hpc_fl.comm.torch.rendezvous import Patience
 from hpc_fl.comm.torch.transport import TorchTransport, connect
@@ -36,7 +36,7 @@ def over_process_group(group: dist.ProcessGroup, host: str | None = None) -> Tor
             gc.collect()
         with watching(group) as patience:
             root = connect(
-                store_of(group),
+                group.get_group_store(),
                 group.rank(),
                 group.size(),
                 patience.seconds,

@@ -10,7 +10,7 @@ from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.group.transport import translated
 from hpc_fl.comm.phases import SOON, Pipeline, complete, with_pauses
-from hpc_fl.comm.process_group import backends_of, store_of
+from hpc_fl.comm.process_group import backends_of
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import (
     BF16,
@@ -141,7 +141,7 @@ def test_a_subgroup_connects_once_if_one_backend_serves_two_types_of_device():
         kind = torch.distributed.ProcessGroup.BackendType.GLOO
         group._register_backend(torch.device("cuda"), kind, gloo)  # as init_process_group does
         transport = transport_on(group)
-        store = store_of(group)
+        store = group.get_group_store()
         transport.barrier()
         before = store.num_keys()
         part = transport.split(group.rank() % 2)
