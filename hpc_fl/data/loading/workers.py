@@ -24,6 +24,7 @@ from typing import Any, cast
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
+from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.loading.forking import LIFE_CHECK_SECONDS, detach_from_rank, for_the_rank, read_positions
 from hpc_fl.data.loading.loader_options import LoaderOptions
@@ -123,7 +124,8 @@ class WorkerPool:
                 prefetch_factor=options.prefetch,
                 persistent_workers=True,
             )
-            self._results = cast(Any, iter(self._loader))
+            with GLOBAL_GENERATORS:  # As in `in_fork`. filelock also refuses two forks at the same time.
+                self._results = cast(Any, iter(self._loader))
         # torch would raise a worker's death from a signal handler, at any line of the main thread and without
         # the party. Without that handler, the wait for a batch notices the death within five seconds.
         torch._C._remove_worker_pids(id(self._results))
