@@ -4,7 +4,7 @@
 #   bash scripts/setup.sh [all|dev]     all: what runs need (default); dev: also what the tests need
 #   bash scripts/setup.sh cluster       like all, but with the MPI of the loaded module instead of a wheel
 #
-# Needs Python 3.11 to 3.14 with its venv module, and a package index that pip knows of. $PYTHON chooses the
+# Needs Python 3.14 with its venv module, and a package index that pip knows of. $PYTHON chooses the
 # interpreter. Once .venv is up to date this returns at once and needs no network: .venv/hpc_fl.stamp holds
 # a sum of everything that decided its contents, and what was installed.
 set -euo pipefail
@@ -33,19 +33,16 @@ up_to_date() {
 }
 
 find_python() {
-    local candidate candidates=(python3 python3.11 python3.12 python3.13 python3.14)
-    # The pinned torch has no wheels for Python 3.15, so python3 is the last resort if it is that new.
-    if python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
-        candidates=("${candidates[@]:1}" python3)
-    fi
+    # TenSEAL and dm-tree have no wheels for a later Python than that of .python-version, so it comes first.
+    local candidate candidates=("python$(<.python-version)" python3)
     for candidate in ${PYTHON:+"$PYTHON"} "${candidates[@]}"; do
-        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; then
             printf '%s\n' "$candidate"
             return
         fi
-        [[ "$candidate" != "${PYTHON:-}" ]] || fail "PYTHON=$PYTHON is not a Python 3.11 or later"
+        [[ "$candidate" != "${PYTHON:-}" ]] || fail "PYTHON=$PYTHON is not a Python 3.14 or later"
     done
-    fail "no Python 3.11 or later on PATH: install one, or name it: PYTHON=/path/to/python3 bash ..."
+    fail "no Python 3.14 or later on PATH: install one, or name it: PYTHON=/path/to/python3 bash ..."
 }
 
 make_venv() {
@@ -63,7 +60,7 @@ usable_venv() {
     "$venv/bin/python" -m pip --version >/dev/null 2>&1 && "$venv/bin/python" - "$venv" 2>/dev/null <<'PYTHON'
 import os, sys
 script = open(os.path.join(sys.argv[1], "bin", "pip")).read(1000)
-sys.exit(sys.version_info < (3, 11) or sys.argv[1] + "/bin/python" not in script)
+sys.exit(sys.version_info < (3, 14) or sys.argv[1] + "/bin/python" not in script)
 PYTHON
 }
 
@@ -80,7 +77,6 @@ set_up() {
     printf 'setup: installing into %s (torch alone is 200 MB to 3 GB; once)\n' "$venv" >&2
     usable_venv || make_venv
     rm -f -- "$stamp"
-    [[ "$extra" != dev ]] || pip_install "$(grep '^pip==' constraints.txt)"
     # The tests import a small part of their large packages, and Python compiles that part on first use.
     local bytecode=--compile
     [[ "$extra" != dev ]] || bytecode=--no-compile

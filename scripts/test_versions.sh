@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Runs the README's tests, and three commands of an installed copy, with other versions than those of constraints.txt.
 #
-#   bash scripts/test_versions.sh oldest    Python 3.11, and the lowest versions that pyproject.toml allows
+#   bash scripts/test_versions.sh oldest    Python 3.14, and the lowest versions that pyproject.toml allows
 #   bash scripts/test_versions.sh newest    the newest Python on PATH, and the newest versions, including torch
-#   PYTHON=python3.13 bash scripts/test_versions.sh newest FOLDER torch==2.7.1    a combination of your choice
+#   PYTHON=python3.14 bash scripts/test_versions.sh newest FOLDER torch==2.13.0    a combination of your choice
 #
 # Each downloads a torch of up to 3 GB into FOLDER, by default in the user's cache, and leaves .venv alone.
 set -euo pipefail
 
 case "${1:-}" in
-oldest) resolution=lowest-direct python=python3.11 ;;
+oldest) resolution=lowest-direct python=python3.14 ;;
 newest) resolution=highest python="$(compgen -c python3. | grep -xE 'python3\.[0-9]+' | sort -V | tail -n 1)" ;;
 *)
     echo "test_versions: got '${1:-}', expected oldest or newest" >&2

@@ -105,6 +105,10 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_unconfigure():
+    gc.unfreeze()  # Triton would report its frozen objects as leaks.
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol():
     """After a test with a full garbage collection, exempt the surviving objects from later collections.

@@ -15,7 +15,7 @@ from math import nan, sqrt
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -26,7 +26,6 @@ from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
 
-T = TypeVar("T")
 _MAIN_STRATEGIES: Final = ("fedavg", "fedavgm", "fedadam", "diloco")
 _MAIN_MARGINS: Final = {"onebit": {"SGD": 1.0, "Adam": 2.0}, "qtopk": {"SGD": 2.0, "Adam": 2.0}}
 _PRETRAINED_MARGINS: Final = {"onebit": 1.5}
@@ -75,7 +74,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             yield [compare_with_unrotated(case, seed_scores, unrotated)]
 
 
-def in_processes(
+def in_processes[T](
     train: Callable[[Case, int, Path], T], cases: Mapping[str, Case], opts: BenchmarkOptions
 ) -> Iterator[tuple[str, list[T]]]:
     """Train the cases with each of the ``seeds`` in ``jobs`` processes. Yield titles and results in order."""

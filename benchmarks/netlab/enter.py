@@ -10,9 +10,6 @@ from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.errors import HpcFlError
 
-_CLONE_NEWNS: Final = 0x00020000
-_CLONE_NEWUTS: Final = 0x04000000
-_CLONE_NEWNET: Final = 0x40000000
 _MNT_DETACH: Final = 2
 _MS_BIND: Final = 1 << 12
 _MS_REC: Final = 1 << 14
@@ -32,8 +29,8 @@ def enter_host(lab: NetLab, host: int) -> None:
     """
     name = lab.host_name(host)
     with Path("/run/netns", netns.namespace(name)).open() as space:
-        _call("setns", space.fileno(), _CLONE_NEWNET)
-    _call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS)
+        _call("setns", space.fileno(), os.CLONE_NEWNET)
+    _call("unshare", os.CLONE_NEWNS | os.CLONE_NEWUTS)
     socket.sethostname(name)
     _mount("none", "/", flags=_MS_REC | _MS_SLAVE)  # The mounts below must not reach the parent.
     _call("umount2", b"/sys", _MNT_DETACH)  # It lists the interfaces of the network that mounted it.
@@ -47,6 +44,6 @@ def _mount(source: str, target: str, *, kind: str = "", flags: int = 0) -> None:
 
 
 def _call(function: str, *arguments: object) -> None:
-    """Call a function of the C library. The ``os`` module has setns and unshare only from Python 3.12."""
+    """Call a function of the C library."""
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
         raise HpcFlError(f"netlab: {function}{arguments} failed: {os.strerror(ctypes.get_errno())}")

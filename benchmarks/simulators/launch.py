@@ -69,5 +69,5 @@ def _memory_share_of(pid: str) -> int:
     """Return a process's memory in bytes, with shared pages divided among their users, or 0 if it is gone."""
     try:
         return read_sizes(f"/proc/{pid}/smaps_rollup", ("Pss",))["Pss"]
-    except (ProcessLookupError, FileNotFoundError):
+    except ProcessLookupError, FileNotFoundError:
         return 0

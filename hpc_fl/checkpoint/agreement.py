@@ -9,21 +9,20 @@ import json
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.gate.failures import for_others
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError, DeadRanksError
 
-T = TypeVar("T")
 NO_SPACE: Final = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 """The texts by which an error shows that a disk is full."""
 Turn = Callable[[], AbstractContextManager[object]]
 """Makes a context that every rank must enter exactly once, such as ``RemoteTensors.turn``."""
 
 
-def on_root(transport: Transport, action: Callable[[], T]) -> T:
+def on_root[T](transport: Transport, action: Callable[[], T]) -> T:
     """Run `action` on rank 0 and return its result, which must be JSON, on every rank.
 
     Every rank must call it. Raises CheckpointError on every rank when `action` fails. Behind a gate, the
@@ -36,7 +35,7 @@ def on_root(transport: Transport, action: Callable[[], T]) -> T:
     return value
 
 
-def on_every(transport: Transport, action: Callable[[], T], turn: Turn = nullcontext) -> list[T]:
+def on_every[T](transport: Transport, action: Callable[[], T], turn: Turn = nullcontext) -> list[T]:
     """Run `action` on every rank and return, on every rank, the results of all by rank; they must be JSON.
 
     Every rank must call it. Raises CheckpointError on every rank, naming the ranks where `action` failed.
@@ -73,7 +72,7 @@ def _attempt(transport: Transport, action: Callable[[], object]) -> tuple[bytes,
         return json.dumps({"value": None, "error": text}).encode(), error
 
 
-def _share(collective: Callable[[], T], local_error: Exception | None) -> T:
+def _share[T](collective: Callable[[], T], local_error: Exception | None) -> T:
     """Call ``collective``. A faster rank may learn this rank's error and leave, which must not hide it."""
     try:
         return collective()

@@ -27,7 +27,7 @@ def describe_better_round(run_dir: Path) -> str | None:
         manifest = read_manifest(folder)
         monitored = Monitored(*manifest.meta["monitor"])
         best, kept = _best_and_kept(run_dir / "metrics.jsonl", monitored, manifest.round)
-    except (DamagedError, HpcFlError, OSError, KeyError, TypeError, AttributeError):
+    except DamagedError, HpcFlError, OSError, KeyError, TypeError, AttributeError:
         return None  # Early releases stored no monitor, and an export needs no intact records.
     if best is None or kept is None:
         return None

@@ -239,7 +239,7 @@ def _stored_identity(stored: Any, round_: int) -> ModelIdentity:
     """Read the description in a checkpoint's metadata, which is the same on every rank."""
     try:
         return TypeAdapter(ModelIdentity).validate_python({**stored, "trained": dict(stored["trained"])})
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise CheckpointError(
             f"the checkpoint of round {round_} is damaged: its description of the model cannot be read. "
             "Remove it to resume from the one before."

@@ -157,7 +157,7 @@ def marked_best(root: Path) -> int | None:
     """Return the round in best.json; None when there is no such file or it cannot be understood."""
     try:
         round = json.loads((root / BEST).read_bytes())["round"]
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return None
     return round if isinstance(round, int) else None
 

@@ -8,7 +8,6 @@ import hashlib
 import json
 import mmap
 import os
-import platform
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,9 +27,6 @@ from hpc_fl.core.slots import as_bytes
 _SMALL: Final = 1 << 13
 """Tensors of up to this many elements are read at once: a lazy tensor would save next to no memory."""
 _DTYPES_BY_NAME: Final = {name: dtype for dtype, name in DTYPES.items()}
-# Without this flag, Linux refuses a private map that is larger than memory. Python names it since 3.13.
-_LINUX_NORESERVE: Final = 0x40 if platform.machine().startswith("ppc") else 0x4000
-_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", _LINUX_NORESERVE if platform.system() == "Linux" else 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +140,8 @@ def map_tensors(path: Path) -> dict[str, Tensor]:
     entries = opened.entries()
     memory = None
     with IfSupported():
-        memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NORESERVE)
+        # Without MAP_NORESERVE, Linux refuses a private map that is larger than memory.
+        memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | mmap.MAP_NORESERVE)
 
     tensors = {}
     for name, entry in entries.items():

@@ -72,7 +72,7 @@ def _read_greeting(text: str) -> tuple[bool, float | None]:
     """Return whether the lead resumes a run, and its time limit for each wait."""
     try:
         greeting = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         greeting = None
     match greeting:
         case {"resume": bool(resume), "timeout": float() | None as timeout}:

@@ -6,7 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as Late
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -15,11 +15,8 @@ from hpc_fl.comm import exits
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
-
-def with_thread_context(work: Callable[P, T]) -> Callable[P, T]:
+def with_thread_context[**P, T](work: Callable[P, T]) -> Callable[P, T]:
     """Wrap ``work`` to run in another thread with this thread's thread count, current GPU and streams.
 
     torch otherwise gives a new thread all cores of the machine, GPU 0 and the default streams.
@@ -69,7 +66,7 @@ class Collective(Protocol):
         ...
 
 
-class Running(Generic[T]):
+class Running[T]:
     """The handle of a collective that runs in a background thread."""
 
     def __init__(self, future: Future[T], what: str) -> None:
@@ -107,7 +104,7 @@ class CollectiveQueue:
         self._pool: ThreadPoolExecutor | None = None
         self._last: Future[Any] | None = None
 
-    def submit(self, job: Callable[[], T]) -> Running[T]:
+    def submit[T](self, job: Callable[[], T]) -> Running[T]:
         """Queue ``job`` and return its handle."""
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, self._name)
@@ -120,7 +117,7 @@ class CollectiveQueue:
         """Whether all submitted jobs have finished."""
         return self._last is None or self._last.done()
 
-    def run(self, job: Callable[..., T], *arguments: object) -> T:
+    def run[T](self, job: Callable[..., T], *arguments: object) -> T:
         """Run ``job`` after all queued jobs and return its result. An idle queue runs it in this thread."""
         if self.idle:
             return job(*arguments)

@@ -12,7 +12,7 @@ compares the ranks' flags once for all its buffers.
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -32,7 +32,6 @@ from hpc_fl.core.multidevice import MultiDeviceTensor
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import WireError
 
-T = TypeVar("T")
 Kind = Literal["alltoall", "allgather"]
 
 FEW_RANKS: Final = 8
@@ -180,7 +179,7 @@ class RowLink:
         _require_checksums(rows, checksums)
         return rows
 
-    def conclude(
+    def conclude[T](
         self, failed: Tensor, add_up: Callable[[list[float]], Phases[tuple[T, Tensor]]]
     ) -> Phases[tuple[T, tuple[int, ...]]]:
         """Sum the received rows, and return the result and the excluded ranks.

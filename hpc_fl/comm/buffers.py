@@ -2,15 +2,13 @@
 
 import sys
 from functools import lru_cache
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.comm.transport import Buffer, Counts, Shorter
 from hpc_fl.errors import TransportError
-
-T = TypeVar("T")
 
 NUMERIC_KINDS: Final = "fiubc"
 """The NumPy dtype kinds that can be sent."""
@@ -22,7 +20,7 @@ REDUCIBLE: Final = frozenset(
 MISMATCH_HINT: Final = "the two ranks must give buffers of one length and dtype"
 
 
-class Operations(dict[str, T]):
+class Operations[T](dict[str, T]):
     """A table of allreduce operations by name that raises TransportError for an unknown name."""
 
     def __missing__(self, op: str) -> NoReturn:

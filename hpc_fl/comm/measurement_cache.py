@@ -67,6 +67,6 @@ class CachedMeasurement:
 def _read(path: Path | None) -> dict[str, Any]:
     try:
         loaded = None if path is None else json.loads(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return loaded if isinstance(loaded, dict) else {}

@@ -100,7 +100,7 @@ class Ticket:
         claim([TICKET_VARIABLE])
         try:
             return cls(*json.loads(text))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ConfigError(f"{TICKET_VARIABLE} is malformed. Only hpc-fl sets it, so unset it.") from None
 
     def write(self, path: Path) -> None:

@@ -7,17 +7,15 @@ their callers resume the exchanges in one order.
 
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
-T = TypeVar("T")
-
-Phases: TypeAlias = Generator[bool | None, None, T]
+type Phases[T] = Generator[bool | None, None, T]
 """An exchange that returns a T. Creating it does nothing, and each ``next`` runs one phase."""
 SOON: Final = True
 """Yielded after launching a few bytes that announce the data. Resume such an exchange without other work."""
 
 
-def complete(phases: Phases[T]) -> T:
+def complete[T](phases: Phases[T]) -> T:
     """Run the remaining phases of an exchange, and return its result."""
     try:
         while True:
@@ -27,7 +25,7 @@ def complete(phases: Phases[T]) -> T:
         return result
 
 
-def within(context: Callable[[], AbstractContextManager[object]], phases: Phases[T]) -> Phases[T]:
+def within[T](context: Callable[[], AbstractContextManager[object]], phases: Phases[T]) -> Phases[T]:
     """Run each phase in a new ``context()``. A context that spans a yield would apply to the caller too."""
     while True:
         with context():

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from hpc_fl.comm.buffers import DeviceBufferError, elements, is_device_buffer
 from hpc_fl.comm.mpi import library
@@ -26,8 +26,6 @@ from hpc_fl.comm.transport import (
 
 if TYPE_CHECKING:
     from hpc_fl.comm.mirror import HostMirror
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def mpi_takes_device_memory() -> bool:
@@ -51,7 +49,7 @@ def reduces_device_memory(transport: Transport) -> bool:
     return takes_device_memory(transport) and not getattr(transport, "reduces_on_host", False)
 
 
-def stages_device_buffers(method: Method) -> Method:
+def stages_device_buffers[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a transport's method to retry with host copies when it raises DeviceBufferError.
 
     The method must check all its buffers before it communicates. Host buffers then need no further check.

@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_fl.compression.arrays import as_tensor, module_of
 from hpc_fl.compression.backends import Array, on_device, signature
@@ -20,8 +20,6 @@ from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require
 from hpc_fl.compression.specs import ChainSpec, SparsitySpec, Spec
 
-S = TypeVar("S", bound=Spec)
-
 
 def sections_of(n: int) -> list[slice]:
     """Cut n elements into the fewest sections of about equal length that int32 indices can address."""
@@ -29,7 +27,7 @@ def sections_of(n: int) -> list[slice]:
     return [slice(n * number // count, n * (number + 1) // count) for number in range(count)]
 
 
-def codec_for(codec: S, start: int, stop: int, n: int) -> S:
+def codec_for[S: Spec](codec: S, start: int, stop: int, n: int) -> S:
     """Return the codec for a range of n elements, with its share of ``k`` and its part of ``segments``.
 
     Raises:

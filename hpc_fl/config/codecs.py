@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, dataclass, fields
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, cast, get_args
 
 import pydantic
 from pydantic import AfterValidator, create_model, model_validator
@@ -17,7 +17,6 @@ from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
 
-S = TypeVar("S", bound=Spec)
 _PERSONAL: Final = "personal"
 _PERSONAL_MEANING: Final = (
     "Each party keeps its own model, and sends and receives only the selected elements. This replaces error "
@@ -105,7 +104,7 @@ class CodecSection(Named):
         # No model exists yet, so a single tensor of one element stands in for it.
         return self.make(_KINDS, segments=(1,))
 
-    def make(self, kinds: Mapping[str, type[S]], segments: specs.Segments, **run: Any) -> S:
+    def make[S: Spec](self, kinds: Mapping[str, type[S]], segments: specs.Segments, **run: Any) -> S:
         """Instantiate the codec, or its specification, with this section's options.
 
         Args:

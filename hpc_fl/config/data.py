@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from datetime import date
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
@@ -454,7 +454,6 @@ else:
         ),
     )
 
-_Run = TypeVar("_Run", bound=Section)
 _PRIVATE_DEFAULT: Final = _Shuffle()
 DIVISION: Final = ("partition", "parties")
 """The keys that divide the data among the parties."""
@@ -468,7 +467,7 @@ def unset_division(config: Section) -> tuple[str, ...]:
     return tuple(key for key in DIVISION if key not in set_by_user)
 
 
-def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
+def with_private_partition[Run: Section](config: Run, *, own_data: bool = False) -> Run:
     """Make ``shuffle`` the default partition of a user's data under DP-SGD.
 
     The usual default, ``dirichlet``, deals samples by their labels, which no per-sample epsilon covers.

@@ -6,7 +6,7 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import yaml
 from pydantic import BaseModel, ValidationError
@@ -23,8 +23,6 @@ from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.core.text_input import decode
 from hpc_fl.errors import ConfigError, few
-
-Model = TypeVar("Model", bound=BaseModel)
 
 DIGITS: Final = Path(__file__).with_name("digits.yaml")
 """The configuration that runs where none is given; configs/digits.yaml is a link to it."""
@@ -128,7 +126,7 @@ def make_config(tree: Mapping[str, Any], overrides: Sequence[str] = ()) -> Confi
     return with_private_partition(make_section(Config, upgrade_config(tree)))
 
 
-def make_section(kind: type[Model], tree: Mapping[str, Any]) -> Model:
+def make_section[Model: BaseModel](kind: type[Model], tree: Mapping[str, Any]) -> Model:
     """Validate a nested mapping as a section of class ``kind``, or raise :class:`ConfigError`."""
     try:
         return kind.model_validate(tree)

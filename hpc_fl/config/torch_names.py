@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from threading import Lock
 from typing import Any, Final
 
 _Arguments = dict[str, str]
@@ -37,9 +36,6 @@ FUNCTION_ARGUMENTS: Final = ("lr_lambda", "scale_fn")
 
 _NO_SCHEDULE: Final = frozenset(("ReduceLROnPlateau", "ChainedScheduler", "SequentialLR", "LRScheduler"))
 """Schedules that need a metric or other schedules."""
-
-_PARSING: Final = Lock()
-"""In Python 3.11, two threads that call ``ast.parse`` at the same time can fail with a SystemError."""
 
 
 def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
@@ -120,8 +116,7 @@ def _optim_folder() -> Path:
 @cache
 def _constructor_arguments(file: str) -> dict[str, _Arguments]:
     """Map each class in a file of torch/optim to its constructor's arguments after the first."""
-    with _PARSING:
-        tree = ast.parse((_optim_folder() / f"{file}.py").read_text())
+    tree = ast.parse((_optim_folder() / f"{file}.py").read_text())
 
     classes = {}
     for node in tree.body:

@@ -40,15 +40,14 @@ def _full_precision() -> Iterator[None]:
         # layers follow the precision of matrix products.
         restore.callback(setattr, backends.cudnn, "enabled", backends.cudnn.enabled)
         backends.cudnn.enabled = False
-        if hasattr(backends, "fp32_precision"):  # since torch 2.9
-            for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
-                # "none" makes a backend inherit its parent's precision. If that leaves the value as it was,
-                # "none" is what must be restored, or later changes of the parent would no longer apply.
-                before = matmul.fp32_precision
-                matmul.fp32_precision = "none"
-                is_inherited = matmul.fp32_precision == before
-                restore.callback(setattr, matmul, "fp32_precision", "none" if is_inherited else before)
-                matmul.fp32_precision = "ieee"
+        for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
+            # "none" makes a backend inherit its parent's precision. If that leaves the value as it was,
+            # "none" is what must be restored, or later changes of the parent would no longer apply.
+            before = matmul.fp32_precision
+            matmul.fp32_precision = "none"
+            is_inherited = matmul.fp32_precision == before
+            restore.callback(setattr, matmul, "fp32_precision", "none" if is_inherited else before)
+            matmul.fp32_precision = "ieee"
         restore.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("highest")
         yield

@@ -2,18 +2,15 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
-def submit(pool: ThreadPoolExecutor, work: Callable[[], _T]) -> Future[_T]:
+def submit[T](pool: ThreadPoolExecutor, work: Callable[[], T]) -> Future[T]:
     """Submit ``work``, or do it now if Python has shut its pools down because the main thread has ended."""
     try:
         return pool.submit(work)
     except RuntimeError:
         pool.shutdown()  # Earlier work comes first.
-    done = Future[_T]()
+    done = Future[T]()
     try:
         done.set_result(work())
     except Exception as error:

@@ -12,7 +12,7 @@ def check_encoding(name: str) -> str:
     """Return ``name``, or raise ValueError if Python has no text encoding of that name."""
     try:
         "a".encode(name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ValueError(f"got {name!r}, expected a Python encoding such as cp1252 or utf-16") from None
     return name
 

@@ -66,6 +66,6 @@ def git_commit() -> str | None:
         completed = subprocess.run(
             command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=5, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return completed.stdout.strip()

@@ -212,7 +212,7 @@ def forms_of(source: Source) -> Forms | None:
         return None
     try:
         loader = _of_arrays(source, no_rows)
-    except (DataError, TypeError):  # torch lacks some of NumPy's dtypes.
+    except DataError, TypeError:  # torch lacks some of NumPy's dtypes.
         return None
     converted = tuple(map(torch.from_numpy, source.rows(no_rows)))
     return Forms(form_of(converted, with_sizes=True), form_of(loader, with_sizes=True))

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import replace
 from math import prod
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -17,9 +17,6 @@ from hpc_fl.data.local import LocalData
 from hpc_fl.data.source import ArraySource, BatchSource, ConcatSource, Dataset, Int64Array, Source, is_lazy
 from hpc_fl.errors import DataError
 
-_Data = TypeVar("_Data", bound=Dataset | LocalData)
-_Source = TypeVar("_Source", bound=Source | None)
-
 _COMPARED_VALUES: Final = 1 << 18
 _FEWEST_SAMPLES: Final = 8
 """Among fewer samples, the values of some column may lie close together by chance."""
@@ -27,16 +24,16 @@ _TOLERATED_ERROR: Final = 0.01
 """The rounding error of a feature, as a share of its range, beyond which the run is refused."""
 
 
-def in_float64(source: _Source) -> _Source:
+def in_float64[SourceT: Source | None](source: SourceT) -> SourceT:
     """Return a source with the samples of ``source`` that does not round float64 inputs."""
     if isinstance(source, ConcatSource):
         joined = copy(source)
         joined.parts = tuple(map(in_float64, source.parts))
         return joined
-    return cast(_Source, source.in_float64()) if isinstance(source, ArraySource | BatchSource) else source
+    return cast(SourceT, source.in_float64()) if isinstance(source, ArraySource | BatchSource) else source
 
 
-def with_float64_inputs(loaded: _Data) -> _Data:
+def with_float64_inputs[Data: Dataset | LocalData](loaded: Data) -> Data:
     """Apply :func:`in_float64` to all sources of a run's data. ``loaded`` is not changed."""
     if isinstance(loaded, Dataset):
         train = in_float64(loaded.train)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from mmap import mmap
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -27,10 +27,9 @@ if TYPE_CHECKING:
 Array = npt.NDArray[Any]
 Int64Array = npt.NDArray[np.int64]
 Float32Array = npt.NDArray[np.float32]
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-def repeatable(rows: _Method) -> _Method:
+def repeatable[Method: Callable[..., Any]](rows: Method) -> Method:
     """Mark a source's ``rows`` method as always giving the same values, so that a run may read them once."""
     vars(rows)["repeatable"] = True
     return rows

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm.transport import Transport
@@ -27,8 +27,6 @@ from hpc_fl.elastic.failures import Failures
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.elastic.replicas import Replicas
 from hpc_fl.errors import DeadRanksError, TransportError, listed
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -131,7 +129,7 @@ def _cheap_collections() -> Iterator[None]:
 
 
 @_cheap_collections()
-def run_elastic(
+def run_elastic[T](
     membership: Membership,
     attempt: Callable[[Attempt], T],
     replicas: Replicas,

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,8 +21,6 @@ MAX_CACHED_MATRICES: Final = 64
 
 _SPARSE: Final = 8
 """A matrix counts as sparse if fewer than one in this many of its entries are non-zero."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -147,7 +145,7 @@ class HostedWeights:
         return self._matrix.dense()
 
 
-class PerMatrix(Generic[T]):
+class PerMatrix[T]:
     """A bounded cache of ``make(matrix)``, keyed by the identity of the matrix."""
 
     def __init__(self, make: Callable[[MixingMatrix], T]) -> None:

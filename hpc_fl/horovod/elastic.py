@@ -8,7 +8,7 @@ import copy
 import random
 from collections.abc import Callable, Iterator, Sized
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import torch
 from torch import Tensor, nn, optim
@@ -25,8 +25,6 @@ from hpc_fl.horovod.recovery import ElasticCall
 from hpc_fl.horovod.request import HorovodInternalError as HorovodInternalError  # noqa: PLC0414
 from hpc_fl.horovod.request import HostsUpdatedInterrupt as HostsUpdatedInterrupt  # noqa: PLC0414
 from hpc_fl.horovod.world import is_initialized, uses_store, world
-
-T = TypeVar("T")
 
 
 class ElasticSampler(torch.utils.data.Sampler[int]):
@@ -331,7 +329,7 @@ class TorchState(ObjectState):
         super().__init__(model=model, optimizer=optimizer, **objects)
 
 
-def run(func: Callable[..., T]) -> Callable[..., T]:
+def run[T](func: Callable[..., T]) -> Callable[..., T]:
     """Decorate a training function so that it restarts from the last commit when the ranks change.
 
     Every rank must call the decorated function. The state is first broadcast from rank 0, and after a fault

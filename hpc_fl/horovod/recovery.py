@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm import runtime
@@ -32,8 +32,6 @@ from hpc_fl.errors import ConfigError, DeadRanksError
 from hpc_fl.horovod.group import FixedMembership, ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError, HostsUpdatedInterrupt
 from hpc_fl.horovod.world import engine_of, global_process_set, is_initialized, restart, world
-
-T = TypeVar("T")
 
 _MOST_REPEATS: Final = 3
 """On the store backend, a collective that fails this often without a fault or a commit ends the call."""
@@ -54,7 +52,7 @@ class _Escape(BaseException):
         self.error = error
 
 
-class ElasticCall(Generic[T]):
+class ElasticCall[T]:
     """Runs ``function`` until all ranks of one generation have returned from it. Every rank must do so.
 
     Args:

@@ -102,5 +102,5 @@ class _Differentiable(torch.autograd.Function):
 def differentiable(call: Call, gradient: Call, tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return ``call(tensors)``, with ``gradient`` as the map from output to input gradients in autograd."""
     if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
-        return list(_Differentiable.apply(call, gradient, *tensors))  # type: ignore[no-untyped-call]
+        return list(_Differentiable.apply(call, gradient, *tensors))
     return list(call(tensors))

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import nn
@@ -13,9 +13,6 @@ from hpc_fl.core.backends import SharedSetting
 
 EAGER: Final = SharedSetting(lambda: torch.compiler.set_stance("force_eager"))
 """A context in which compiled functions run their own Python code."""
-
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class _Replaced(NamedTuple):
@@ -55,11 +52,11 @@ def disable_compilation_of(layer: nn.Module) -> list[_Replaced]:
     return replaced
 
 
-def outside_compiled_code(function: _Function) -> _Function:
+def outside_compiled_code[Function: Callable[..., Any]](function: Function) -> Function:
     """Return a hook that ``torch.compile`` calls as it is, and does not trace."""
     if "torch._dynamo" not in sys.modules:  # Nothing is compiled, and importing Dynamo takes seconds.
         return function
-    untraced: _Function = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+    untraced: Function = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
     return untraced
 
 

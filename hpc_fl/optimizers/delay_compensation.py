@@ -149,9 +149,7 @@ class DelayCompensation:
 
         # Reading a flag on the GPU would make the host wait, so it masks the correction there instead.
         skipped = torch.as_tensor(found_inf).bool().reshape(()) if is_on_gpu else None
-        # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
-        is_adam = isinstance(optimizer, Adam | AdamW)
-        defaults = {"decoupled_weight_decay": isinstance(optimizer, AdamW)}
+        is_adam = isinstance(optimizer, Adam)
         for number, group in enumerate(optimizer.param_groups):
             momentum = float(group["betas"][0] if is_adam else group["momentum"])
             # With Nesterov's momentum, the share 1 - momentum of the step follows the gradient already.
@@ -165,7 +163,7 @@ class DelayCompensation:
                 share = min(self._extrapolation * (1 - momentum), room) / 2**self.halvings
                 if is_adam:
                     for same_step_states in self._by_step_count(number, states):
-                        _correct_adam(defaults | group, same_step_states, share, skipped)
+                        _correct_adam(group, same_step_states, share, skipped)
                 else:
                     _correct_sgd(group, states, share, skipped)
 

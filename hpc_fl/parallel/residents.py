@@ -2,7 +2,6 @@
 
 import gc
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -13,8 +12,6 @@ from hpc_fl.models.trials.preserve import ModuleState
 from hpc_fl.parallel.capacity import fair_shares
 from hpc_fl.parallel.workers import Workers
 
-T = TypeVar("T")
-
 
 def room_for_residents(workers: Workers, world: Transport) -> dict[torch.device, float]:
     """Return this rank's share of the free bytes of each of its GPUs. Every rank must call this."""
@@ -23,7 +20,7 @@ def room_for_residents(workers: Workers, world: Transport) -> dict[torch.device,
     return dict(zip(gpus, fair_shares(gpus, world), strict=True))
 
 
-def retried_without_residents(module: nn.Module, work: Callable[[], T]) -> T:
+def retried_without_residents[T](module: nn.Module, work: Callable[[], T]) -> T:
     """Return ``work()``. If that runs out of memory while weights are resident, drop them and repeat it.
 
     ``work`` must allocate what it needs before it first communicates, since only this rank may repeat it.

@@ -92,7 +92,7 @@ class Release:
         accountant = package.pld.PLDAccountant(neighboring_relation=relation)
         try:
             return float(accountant.compose(event, rounds).get_epsilon(delta))
-        except (MemoryError, ValueError, OverflowError):
+        except MemoryError, ValueError, OverflowError:
             return None
 
     def event(self, package: Any) -> tuple[DpEvent, NeighboringRelation]:
@@ -225,5 +225,5 @@ def _secant(first: tuple[float, float], second: tuple[float, float], epsilon: fl
     noise_b, cost_b = second
     try:
         return float(noise_b * (epsilon / cost_b) ** (log(noise_b / noise_a) / log(cost_b / cost_a)))
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -20,8 +20,6 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.per_sample import AroundPass
 from hpc_fl.privacy.public_batch import run_on_public_batch
-
-_Result = TypeVar("_Result")
 
 _MOST_PASSES: Final = 8
 """Rounding lets a projection change its own result, and a few passes often end that."""
@@ -78,7 +76,7 @@ class ForwardWrites:
         assert after_one_pass is not None
         after_one_pass.restore()
 
-    def undone(self, compute: Callable[[AroundPass], _Result], example: Callable[[], Batch]) -> _Result:
+    def undone[Result](self, compute: Callable[[AroundPass], Result], example: Callable[[], Batch]) -> Result:
         """Return the result of some passes on private samples, none of which has seen another's writes.
 
         The parameters keep their values, since a write that lasted would show whether the batch was empty.

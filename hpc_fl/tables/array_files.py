@@ -93,7 +93,7 @@ def _read_arrays(
                 raise DataError(f"{path} has no {', '.join(missing)}: {advice}")
             wanted = [*needed, *(name for name in optional if name in members)]
             return {name: _load_member(path, archive, members[name]) for name in wanted}
-    except (DataError, MemoryError):
+    except DataError, MemoryError:
         raise
     except Exception as error:  # Damage raises whatever zipfile, a decompressor or NumPy's parser meets.
         raise DataError(f"{path} cannot be read as arrays of numbers ({error}): write it again") from error

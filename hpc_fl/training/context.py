@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from copy import copy
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -140,10 +140,7 @@ def round_of(
     )
 
 
-S = TypeVar("S")
-
-
-def with_round(component: S, round_: Round) -> S:
+def with_round[S](component: S, round_: Round) -> S:
     """Return a copy of a strategy, transform or aggregator with its ``round`` set, if its class has one."""
     kind: type = type(component)
     if not hasattr(kind, "round"):
@@ -156,7 +153,7 @@ def with_round(component: S, round_: Round) -> S:
     return bound
 
 
-def copy_with(original: S, /, **changes: object) -> S:
+def copy_with[S](original: S, /, **changes: object) -> S:
     """Return a shallow copy with some attributes changed, of an object whose state is its ``__dict__``.
 
     This is several times faster than ``copy.copy`` and ``dataclasses.replace``.

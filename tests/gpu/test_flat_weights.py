@@ -75,11 +75,10 @@ def test_copied_moved_and_released_recurrent_layers_are_plain():
 @needs_cudnn
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-def test_flat_recurrent_layer_can_be_scripted_and_exported():
+def test_flat_recurrent_layer_can_be_exported():
     layer = nn.GRU(3, 3).cuda()
     x = torch.ones(2, 1, 3).cuda()
     model = FlatModel(layer)
-    torch.jit.save(torch.jit.script(layer), io.BytesIO())
     torch.testing.assert_close(torch.export.export(layer, (x,)).module()(x), layer(x))
     model.require_joined()
 

@@ -147,12 +147,8 @@ def joined_by_foreach(net, x):
     return torch._foreach_add([chain(net, x)], [x])[0]
 
 
-def add(left, right):
-    return left + right
-
-
 with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated.
-    SCRIPTED_ADD = torch.jit.script(add)
+    SCRIPTED_ADD = torch.jit.CompilationUnit("def add(left, right):\n    return left + right\n").add
 
 
 def joined_by_script(net, x):
@@ -169,22 +165,21 @@ def call(model, batches, _context):
 
 
 @pytest.mark.parametrize(
-    ("body", "trace", "functions"),
+    ("body", "functions"),
     [
-        (joined_by_foreach, False, {}),
-        (joined_by_script, False, {}),
-        (joined_by_script, True, {}),
-        (joined_in_training, False, {}),
-        (joined_in_training, False, {"local": call}),
-        (joined_by_foreach, False, {"evaluate": call}),
+        (joined_by_foreach, {}),
+        (joined_by_script, {}),
+        (joined_in_training, {}),
+        (joined_in_training, {"local": call}),
+        (joined_by_foreach, {"evaluate": call}),
     ],
-    ids=["evaluation", "TorchScript", "traced", "training", "local", "evaluate"],
+    ids=["evaluation", "TorchScript", "training", "local", "evaluate"],
 )
-def test_an_error_about_two_gpus_points_to_the_limits(body, trace, functions, tmp_path):
+def test_an_error_about_two_gpus_points_to_the_limits(body, functions, tmp_path):
     x, y = batch_runs.points(16, 0)
     data = hpc_fl.from_arrays("points", x.numpy(), y.numpy(), x.numpy(), y.numpy())
     settings = {"rounds": 1, "parties": 1, "partition": "shuffle", "device": "cuda"}
-    settings |= {"parallel": {"trace": trace, "cuts": ["blocks.2"]}, "telemetry": batch_runs.QUIET}
+    settings |= {"parallel": {"trace": False, "cuts": ["blocks.2"]}, "telemetry": batch_runs.QUIET}
     config = hpc_fl.make_config(settings)
     with pytest.raises(ModelError, match=r'same device.*"Limits" in docs/cluster/split.md') as caught:
         hpc_fl.train(config, model=partial(Net, body), dataset=data, run_dir=tmp_path, **functions)

@@ -2,7 +2,6 @@
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 
@@ -10,14 +9,12 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.horovod import world as there
 
-T = TypeVar("T")
-
 
 class _PerThread(threading.local):
     world: there.HorovodWorld | None = None
 
 
-def on_ranks(size: int, work: Callable[[], T], hosts: str | None = None) -> list[T]:
+def on_ranks[T](size: int, work: Callable[[], T], hosts: str | None = None) -> list[T]:
     """Call ``work`` on each rank between init and shutdown, and return the results in rank order."""
 
     def rank(transport: InProcessTransport) -> T:

@@ -7,7 +7,7 @@ magnitudes vary widely, and one element never gets a gradient.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 from safetensors.torch import load, save
@@ -23,7 +23,6 @@ from hpc_fl.exchange import Transforms
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
 from hpc_fl.privacy import Clip
 
-Optimizer = TypeVar("Optimizer", bound=Moments)
 Make = Callable[..., Moments]
 Law = Callable[[Transport, Make], None]
 
@@ -62,7 +61,7 @@ def feed(flat: FlatModel, g: Tensor) -> None:
         parameter.grad = segment.of(g).clone().to(parameter.dtype)
 
 
-def set_up(
+def set_up[Optimizer: Moments](
     transport: Transport, make: Callable[..., Optimizer], codec: Codec | None = None, **options: object
 ) -> tuple[FlatModel, Optimizer, Ledger]:
     """Return a model, its optimiser (lr 0.01 unless given) and the ledger of all that it sends."""

@@ -66,7 +66,7 @@ def caught(folder: Path, law: str) -> bool:
                 LAWS[law](on, n)
             if law in HOSTILE:
                 HOSTILE[law](on)
-        except (AssertionError, SimtError, HpcFlError, pytest.fail.Exception):
+        except AssertionError, SimtError, HpcFlError, pytest.fail.Exception:
             return True
     return False
 

@@ -59,14 +59,7 @@ def gloo_group(store, rank, size):
     gloo = dist.ProcessGroup.BackendType.GLOO
     group._set_default_backend(gloo)
     group._register_backend(torch.device("cpu"), gloo, dist.ProcessGroupGloo(store, rank, size, options))
-    if not hasattr(group, "get_group_store"):  # Before 2.9, torch keeps a group's store only in this table.
-        dist.distributed_c10d._world.pg_map[group] = "gloo", store
     return group
-
-
-def release(group):
-    """Take a result of `gloo_group` out of torch's table, so that it ends with its last reference."""
-    dist.distributed_c10d._world.pg_map.pop(group, None)
 
 
 def run_process_groups(size, fn, seconds=60.0):

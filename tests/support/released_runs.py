@@ -21,8 +21,6 @@ def expected_scores():
 def unpack(archive, folder):
     """Unpack the file ``archive`` into ``folder``."""
     with tarfile.open(archive) as tar:
-        # Python 3.12 and 3.13 warn without a filter, and `extractall` takes none before 3.11.4.
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(folder)
 
 

@@ -18,7 +18,7 @@ from laws.hsdp_ranks import DEFAULT, LOSSLESS, RANKS, Net, Rank, mesh_of, sgd, s
 from torch import multiprocessing, nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from hpc_fl.comm.group import transport_on
@@ -388,13 +388,10 @@ def only_a_2_d_mesh_needs_private_attributes():
     mesh = mesh_of(3, 2)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(takeover, "_parameter_groups", lambda unit, _: unit.renamed_in_this_torch)
-        with pytest.raises(ModelError, match=r"private attributes.*2\.8.*replicas="):
+        with pytest.raises(ModelError, match=r"private attributes.*replicas="):
             Rank(mesh, DEFAULT)
         with pytest.warns(RuntimeWarning, match="divide factor"):
             flat = Rank(mesh, LOSSLESS, flat=True)
-        patch.delattr(FSDPModule, "set_all_reduce_hook")
-        with pytest.raises(ModelError, match="set_all_reduce_hook"):
-            Rank(mesh, DEFAULT, flat=True)
     torch.testing.assert_close(flat.train(STEPS).weights, Rank(mesh).train(STEPS).weights)
 
 

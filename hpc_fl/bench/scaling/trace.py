@@ -4,12 +4,11 @@ import cProfile
 import pstats
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, Final, Literal, NamedTuple, cast
 
 from hpc_fl.comm.buffers import host_array
 from hpc_fl.comm.transport import Buffer, ReduceOp, Request, Shorter, Transport
 
-T = TypeVar("T")
 Group = Literal["world", "inside", "across"]
 """All ranks, those of rank 0's node, or the first rank of each node."""
 COLLECTIVES: Final = ("allgather", "alltoall", "allreduce", "broadcast", "barrier")
@@ -54,7 +53,7 @@ class Trace:
         self.python_calls = vars(pstats.Stats(self._profile))["total_calls"]
         self._profile = None
 
-    def add(self, event: Event, call: Callable[..., T], *arguments: object) -> T:
+    def add[T](self, event: Event, call: Callable[..., T], *arguments: object) -> T:
         """Note an event, and make its call without counting the Python calls inside."""
         self.events.append(event)
         if self._profile is None:

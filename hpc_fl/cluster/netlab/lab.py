@@ -113,7 +113,7 @@ class NetLab:
         _check_name(name)
         try:
             layout = LabLayout(**json.loads((STATE / name / "lab.json").read_text()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise ConfigError(_no_lab(name)) from None
         lab = cls(layout.hosts, layout.rate, name=name, mtu=layout.mtu)
         lab.layout = layout

@@ -56,7 +56,7 @@ def _quota_cores(path: Path = _QUOTA) -> int | None:
     """Return the cgroup v2 CPU quota in cores, rounded up, or None if there is none."""
     try:
         quota, period = path.read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if quota == "max" else max(1, math.ceil(int(quota) / int(period)))
 

@@ -100,7 +100,7 @@ def world_size() -> int:
     os.environ.update(open_mpi_defaults())
     try:
         initialise()
-    except (ImportError, RuntimeError, ConfigError):  # mpi4py raises RuntimeError if it finds no library.
+    except ImportError, RuntimeError, ConfigError:  # mpi4py raises RuntimeError if it finds no library.
         return 1
     from mpi4py import MPI
 

@@ -106,7 +106,7 @@ class Messages:
     def _tensor(self, tensor: Any, cache: dict[object, Message]) -> Message:
         try:
             key = (tensor.data_ptr(), tensor.numel(), tensor.dtype)
-        except (AttributeError, RuntimeError):  # not a tensor, or a tensor without storage
+        except AttributeError, RuntimeError:  # not a tensor, or a tensor without storage
             raise self._buffer_error(tensor) from None
         if not tensor.is_contiguous() or not (tensor.is_cpu or self._device_ready(tensor)):
             raise self._buffer_error(tensor)

@@ -231,7 +231,7 @@ class MpiTransport(Transport):
             return StagedTransport(self).repeated_allreduce(buf, op)
         try:
             request = self.comm.Allreduce_init(_IN_PLACE, self._reduced(buf), _OPS[op])
-        except (NotImplementedError, MPI.Exception, operations.TooLarge):  # it is new in MPI 4
+        except NotImplementedError, MPI.Exception, operations.TooLarge:  # it is new in MPI 4
             return super().repeated_allreduce(buf, op)
         return operations.repeated(self.comm, self.timeout, request)
 

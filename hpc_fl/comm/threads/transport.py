@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import reduce
 from operator import and_
 from secrets import token_hex
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from weakref import WeakSet
 
 import numpy as np
@@ -24,7 +24,6 @@ from hpc_fl.comm.threads.hub import Hub, HubRequest, InProcessWindow, Key, Windo
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
-T = TypeVar("T")
 Array = npt.NDArray[Any]
 
 _OPS: Final = buffers.Operations[Callable[..., Array]](
@@ -246,7 +245,7 @@ def solo() -> InProcessTransport:
     return InProcessTransport(Hub(None), "world", [0], 0)
 
 
-def run_ranks(
+def run_ranks[T](
     size: int,
     fn: Callable[[InProcessTransport], T],
     timeout: float = 60.0,

@@ -5,9 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _GLANCE_SECONDS: Final = 0.01
 
@@ -16,7 +14,9 @@ class AbandonedError(RuntimeError):
     """The caller has stopped waiting for a call."""
 
 
-def unless_abandoned(call: Callable[[], T], abandoned: threading.Event, discard: Callable[[T], object]) -> T:
+def unless_abandoned[T](
+    call: Callable[[], T], abandoned: threading.Event, discard: Callable[[T], object]
+) -> T:
     """Run ``call`` in a thread, and return its result or raise its error.
 
     Args:

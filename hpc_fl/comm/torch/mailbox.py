@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,6 @@ from hpc_fl.comm.buffers import check_length
 from hpc_fl.comm.transport import CallCounters, Shorter
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 
-T = TypeVar("T")
 Bytes: TypeAlias = NDArray[np.uint8]
 
 _FREE_POLLS: Final = 16
@@ -289,7 +288,7 @@ class Mailbox:
             receive.future.set_exception(error)
 
 
-def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
+def _pop[T](queues: dict[Key, deque[T]], key: Key) -> T | None:
     """Remove and return the oldest item under `key`, or None. An emptied queue is deleted."""
     queue = queues.get(key)
     if queue is None:

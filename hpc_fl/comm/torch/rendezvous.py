@@ -20,7 +20,6 @@ from itertools import product
 from typing import Any, Final, TypeAlias
 from zlib import crc32
 
-import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
@@ -215,7 +214,6 @@ def serve_store(address: str, port: int = 0) -> TCPStore:
     return TCPStore(
         address, listener.getsockname()[1], is_master=True, timeout=START_WITHIN, wait_for_workers=False,
         master_listen_fd=listener.detach(),
-        use_libuv=torch.__version__ >= "2.8",  # Earlier ones cannot hand a socket to libuv.
     )  # fmt: skip
 
 

@@ -54,7 +54,5 @@ def _is_running(handlers: Sequence[object]) -> bool:
 
 def _is_interrupted() -> bool:
     """Return whether the main thread is handling a KeyboardInterrupt."""
-    handled: object = sys._current_exceptions().get(threading.main_thread().ident or 0)
-    # Python 3.11 gives the three values of sys.exc_info.
-    error = handled[1] if isinstance(handled, tuple) else handled
+    error = sys._current_exceptions().get(threading.main_thread().ident or 0)
     return isinstance(error, KeyboardInterrupt)

@@ -106,5 +106,5 @@ def host_array(x: Any) -> Array | None:
     try:
         # With an older torch or NumPy, DLPack gives a read-only view.
         return x.numpy() if getattr(x, "is_cpu", False) else np.from_dlpack(x)
-    except (AttributeError, BufferError, RuntimeError, TypeError, ValueError):
+    except AttributeError, BufferError, RuntimeError, TypeError, ValueError:
         return None

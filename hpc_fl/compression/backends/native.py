@@ -60,7 +60,7 @@ def _entry(
     def call(*given: Any, **named: Any) -> Any:
         try:
             return kernel(isa, max_threads(), per_thread, *given, **named)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass
         return kernel(isa, max_threads(), per_thread, *signature.check(host_array, given, named))
 

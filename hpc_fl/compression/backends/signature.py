@@ -71,7 +71,7 @@ class Signature:
         self._names = tuple(self._signature.parameters)[1:]
         hints = get_type_hints(definition, include_extras=True)
         # Each parameter has a (type, rule) pair. The rule is None for a type without ``Annotated``.
-        kinds = {
+        kinds: dict[str, tuple[Any, ...]] = {
             name: get_args(hints[name]) if get_origin(hints[name]) is Annotated else (hints[name], None)
             for name in self._names
         }
@@ -120,7 +120,7 @@ class Signature:
 def _number(name: str, x: Any, kind: type, rule: Number | None) -> Any:
     try:
         number = index(x) if kind is int else float(x)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = None
     if number is None or (rule and not rule.allows(number)):
         raise CodecError(f"{name}: {x!r} given, {rule.expected if rule else kind.__name__} expected")

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -102,15 +102,14 @@ class OperatorCall:
 Rule = Callable[[OperatorCall], Any]
 """Computes a call on the devices, or returns NotImplemented before it has written anything."""
 
-_R = TypeVar("_R", bound=Rule)
 _RULES: Final[dict[str, Rule]] = {}
 _operator: Final = cache(Operator)
 
 
-def rule(*names: str) -> Callable[[_R], _R]:
+def rule[R: Rule](*names: str) -> Callable[[R], R]:
     """Register a rule for operators, including their in-place and ``out=`` variants."""
 
-    def register(function: _R) -> _R:
+    def register(function: R) -> R:
         _RULES.update(dict.fromkeys(names, function))
         return function
 

@@ -32,7 +32,7 @@ class _Shards(torch.autograd.Function):
 
 def shards_of(weight: MultiDeviceTensor) -> list[Tensor]:
     """Return the parts of a row-split weight as differentiable plain tensors."""
-    return list(_Shards.apply(weight))  # type: ignore[no-untyped-call]
+    return list(_Shards.apply(weight))
 
 
 def scatter(tensor: Tensor, dim: int, devices: Devices) -> list[Tensor]:

@@ -168,7 +168,7 @@ def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
     def round_of(line: bytes) -> Any:
         try:
             return json.loads(line).get("round")
-        except (ValueError, AttributeError):  # A full disk has cut the line. As a later round, it is dropped.
+        except ValueError, AttributeError:  # A full disk has cut the line. As a later round, it is dropped.
             return last_round + 1
 
     with path.open("rb") as file, _mapped_or_read(file) as text:

@@ -124,7 +124,7 @@ def _terminal_width() -> int:
     """Return the width of standard output in columns, or 0 if it is not a terminal."""
     try:
         return os.get_terminal_size(sys.stdout.fileno()).columns
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return 0
 
 

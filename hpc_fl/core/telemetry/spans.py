@@ -5,11 +5,9 @@ import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from hpc_fl.errors import HpcFlError
-
-T = TypeVar("T")
 
 PHASES: Final = ("train", "encode", "communicate", "decode", "evaluate", "checkpoint")
 
@@ -149,7 +147,7 @@ class Spans:
         for name in PHASES:
             self._spans[name].before_end = wait
 
-    def each(self, phase: str, items: Iterable[T]) -> Iterator[T]:
+    def each[T](self, phase: str, items: Iterable[T]) -> Iterator[T]:
         """Yield ``items``, charging the time to produce each one to ``phase``. No item may be None."""
         iterator = iter(items)
         while True:

@@ -5,11 +5,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.util import find_spec
-from typing import TypeVar
 
 from hpc_fl.core.telemetry.units import format_clock
-
-T = TypeVar("T")
 
 
 def say(text: str) -> None:
@@ -17,7 +14,7 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def track(steps: Mapping[str, T]) -> Iterator[T]:
+def track[T](steps: Mapping[str, T]) -> Iterator[T]:
     """Yield the values of ``steps`` while displaying the current step's name and number.
 
     From the second step on, the display includes the remaining time, estimated from the mean time per step.

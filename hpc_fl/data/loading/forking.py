@@ -13,15 +13,13 @@ import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import torch
 
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError
-
-_Result = TypeVar("_Result")
 
 LIFE_CHECK_SECONDS: Final = 0.5
 _DESCRIPTORS: Final = Path("/proc/self/fd")
@@ -83,7 +81,7 @@ def for_the_rank(error: Exception, prefix: str = "") -> DataError:
     return error
 
 
-def in_fork(read: Callable[[], _Result]) -> _Result:
+def in_fork[Result](read: Callable[[], Result]) -> Result:
     """Call ``read`` in a short-lived worker, so that nothing it opens or changes stays in this process.
 
     Raises:
@@ -113,7 +111,7 @@ def in_fork(read: Callable[[], _Result]) -> _Result:
             if not worker.is_alive() and not receiver.poll():
                 raise EOFError
         result = receiver.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise DataError(
             "a data loader worker died while it read the first samples. It may have run out of memory, or a "
             "decoder may have crashed; workers=0 shows which."
@@ -124,7 +122,7 @@ def in_fork(read: Callable[[], _Result]) -> _Result:
         worker.join()
     if isinstance(result, DataError):
         raise result
-    return cast(_Result, result)
+    return cast(Result, result)
 
 
 def _exit_with_rank(rank_pid: int) -> None:

@@ -212,7 +212,7 @@ def _field(value: Any) -> Any:
         try:
             # Python's floats are float64. as_batch decides later whether to round them.
             return torch.tensor(value, dtype=torch.float64 if isinstance(first, float) else None)
-        except (TypeError, ValueError):  # such as [features, label]
+        except TypeError, ValueError:  # such as [features, label]
             pass
     return [_field(item) for item in value]
 

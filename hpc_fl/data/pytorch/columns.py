@@ -190,7 +190,7 @@ def _of_samples(samples: Sequence[Any], keys: Sequence[str], *, last: bool) -> A
         return None
     try:
         values = [sample[place] for sample in samples]
-    except (TypeError, LookupError):  # Training names the malformed sample and its party.
+    except TypeError, LookupError:  # Training names the malformed sample and its party.
         return None
     return _per_sample(values, len(samples))
 
@@ -208,7 +208,7 @@ def _per_sample(values: Any, samples: int) -> Array | None:
 
     try:
         array = np.asarray(values)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return None
     if array.dtype.kind == "O" and all(isinstance(value, str) for value in array):
         array = array.astype(str)

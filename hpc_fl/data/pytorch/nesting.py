@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from functools import lru_cache, partial, wraps
 from logging import Logger
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import numpy as np
 from torch import Tensor
@@ -21,7 +21,6 @@ _MOST_ITEMS: Final = 64
 _LRU_CACHE: Final = type(lru_cache(len))
 _OPAQUE: Final = (str, int, float, type(None), type, ModuleType, Logger, Tensor, np.ndarray)
 _FINDINGS: Final = ContextVar[dict[object, Any]]("findings")
-_Search = TypeVar("_Search", bound=Callable[..., Any])
 
 
 @contextmanager
@@ -34,7 +33,7 @@ def sharing_findings() -> Iterator[None]:
         _FINDINGS.reset(token)
 
 
-def once_for_all_parties(search: _Search) -> _Search:
+def once_for_all_parties[Search: Callable[..., Any]](search: Search) -> Search:
     """Cache a search by the identity of its data set, for the length of :func:`sharing_findings`."""
 
     @wraps(search)
@@ -46,7 +45,7 @@ def once_for_all_parties(search: _Search) -> _Search:
             findings[key] = dataset, search(dataset, *args, **kwargs)
         return findings[key][1]
 
-    return cast(_Search, cached)
+    return cast(Search, cached)
 
 
 def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]]:
@@ -88,7 +87,7 @@ def attributes(value: object) -> dict[str, Any]:
     """Return an object's own attributes, without calling its ``__getattr__``."""
     try:
         return dict(object.__getattribute__(value, "__dict__"))
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return {}
 
 

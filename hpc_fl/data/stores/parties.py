@@ -291,7 +291,7 @@ class PartyStore:
         """Return arrays of the parties' first rows and row counts. Raise DataError for one not hosted."""
         try:
             indices = [self._index_of(party) for party in party_ids]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             missing = next(party for party in party_ids if party not in self.party_ids)
             raise DataError(
                 f"party {missing} is not hosted on this rank, which hosts {few(self.party_ids)}"

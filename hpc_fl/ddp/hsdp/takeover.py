@@ -40,16 +40,11 @@ class Takeover:
     """Checks that a model's allreduce can be replaced. :meth:`install` replaces it.
 
     Raises:
-        ModelError: If the hook is in use, or this torch lacks it or the attributes that a 2-D mesh needs.
+        ModelError: If the hook is in use, or this torch lacks the attributes that a 2-D mesh needs.
     """
 
     def __init__(self, replica: ShardedReplica) -> None:
         self._replica = replica
-        if not all(hasattr(unit, "set_all_reduce_hook") for unit in replica.units):
-            raise ModelError(
-                f"ddp.compress: a sharded model needs FSDPModule.set_all_reduce_hook, which torch "
-                f"{torch.__version__} lacks. Upgrade to torch 2.7 or later, or 2.8 for a 2-D mesh."
-            )
         if any(unit in _TAKEN for unit in replica.units):
             raise ModelError(
                 "ddp.compress was already called on this module. Keep the state of the first call."
@@ -61,8 +56,8 @@ class Takeover:
             if replica.mesh.ndim == 2:
                 raise ModelError(
                     "ddp.compress: a 2-D mesh needs private attributes of FSDP2 that torch "
-                    f"{torch.__version__} lacks ({error}). They came with torch 2.8. Or shard the model on "
-                    "the 1-D mesh inside each node, and pass the group across the nodes as replicas=."
+                    f"{torch.__version__} lacks ({error}). Shard the model on the 1-D mesh inside each "
+                    "node, and pass the group across the nodes as replicas=."
                 ) from error
             self._groups = {unit: [] for unit in replica.units}
             warnings.warn(

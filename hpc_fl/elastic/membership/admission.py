@@ -129,7 +129,7 @@ class Admission:
                     connection.finished = int(message["finished"])
                 elif not connection.closed:
                     self._answer(connection, message)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):  # A malformed message ends it too.
+        except OSError, ValueError, KeyError, TypeError, AttributeError:  # A malformed message ends it too.
             data = b""
         if not data:
             self.drop(connection)

@@ -108,7 +108,7 @@ class Lifeline:
         """Read what has arrived. Call this only if the socket is readable."""
         try:
             self._receive()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.closed = True
         self._handle_messages()
 

@@ -307,7 +307,7 @@ def _is_resized(base: Any) -> bool:
     try:
         original = type(base.config).from_pretrained(base.name_or_path, local_files_only=True)
         return bool(original.get_text_config().vocab_size != base.config.get_text_config().vocab_size)
-    except (OSError, ValueError, AttributeError):  # There is no such configuration here, or no vocabulary.
+    except OSError, ValueError, AttributeError:  # There is no such configuration here, or no vocabulary.
         return False
 
 

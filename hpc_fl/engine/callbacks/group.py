@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,8 +20,6 @@ from hpc_fl.training.hooks import chain_hooks
 if TYPE_CHECKING:  # The rounds package imports this module.
     from hpc_fl.engine.rounds.registry import StateRegistry
 
-C = TypeVar("C", bound=Callback)
-T = TypeVar("T")
 TRAINING_HOOKS: Final = ("on_trained", "step_hook")
 """The hooks that see local training."""
 
@@ -32,7 +30,7 @@ class CallbackGroup(Callback):
     def __init__(self, members: Iterable[Callback] = ()) -> None:
         self.members = tuple(members)
 
-    def find(self, kind: type[C]) -> C | None:
+    def find[C: Callback](self, kind: type[C]) -> C | None:
         """Return the first member of a class, or None."""
         return next((member for member in self.members if isinstance(member, kind)), None)
 
@@ -128,11 +126,11 @@ def implemented_hooks(callbacks: Iterable[Callback], hooks: Sequence[str]) -> li
     ]
 
 
-def _merged(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
+def _merged[T](mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return {key: value for mapping in mappings for key, value in mapping.items()}
 
 
-def _first(values: Iterable[T | None]) -> T | None:
+def _first[T](values: Iterable[T | None]) -> T | None:
     for value in values:
         if value is not None:
             return value

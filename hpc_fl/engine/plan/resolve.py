@@ -12,7 +12,7 @@ calls a configuration ``asked`` up to step 3, and ``config`` from step 4 on. ``R
 """
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_fl.collectives.cost import CodecChoice
 from hpc_fl.config import Config, make_config
@@ -24,8 +24,6 @@ from hpc_fl.engine.plan.collective import preferred_collective
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.executors.auto import ExecutorChoice
-
-_S = TypeVar("_S", bound=Section)
 
 
 def with_arguments(
@@ -96,7 +94,7 @@ def with_exchange(config: Config, **keys: object) -> Config:
     return make_config(tree)
 
 
-def _with_values(section: _S, values: Mapping[str, Any]) -> _S:
+def _with_values[S: Section](section: S, values: Mapping[str, Any]) -> S:
     """Return a copy with these values by dotted key. Nothing is validated, and other keys may stay unset."""
     for key, value in values.items():
         name, _, inner_key = key.partition(".")

@@ -10,7 +10,6 @@ from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
 
 from pydantic import (
     BaseModel,
-    ConfigDict,
     Field,
     NonNegativeInt,
     TypeAdapter,
@@ -64,9 +63,6 @@ class _Recovery(BaseModel):
 
 class _Record(ScoreFields):
     """The schema of the metrics.jsonl fields that the report reads."""
-
-    # Before 2.10, pydantic warns of every field whose name starts with "model_".
-    model_config = ConfigDict(protected_namespaces=())
 
     round: int
     elapsed: float
@@ -186,7 +182,7 @@ class RunRecords:
         """The metadata in versions.json, empty if the file is missing or damaged."""
         try:
             return dict(json.loads(self.versions or "{}"))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return {}
 
     @cached_property

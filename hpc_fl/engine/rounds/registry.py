@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -32,8 +32,6 @@ from hpc_fl.core.state import (
 )
 from hpc_fl.engine.rounds.rollback import PartyStateRollback
 from hpc_fl.errors import CheckpointError
-
-T = TypeVar("T")
 
 _ON_HOST: Final = "_on_host."
 
@@ -95,7 +93,7 @@ UNMOVED: Final = Placement()
 
 
 @dataclass(frozen=True)
-class _Entry(Generic[T]):
+class _Entry[T]:
     """The functions that return and restore the state of one component."""
 
     save: Callable[[], T]
@@ -287,7 +285,7 @@ class StateRegistry:
             entry.load(party_substates(states, prefix))
 
 
-def _add(entries: dict[str, _Entry[T]], name: str, entry: _Entry[T]) -> None:
+def _add[T](entries: dict[str, _Entry[T]], name: str, entry: _Entry[T]) -> None:
     if name in entries:
         raise ValueError(f"state {name!r} is already registered. Give each component a name of its own.")
     entries[name] = entry

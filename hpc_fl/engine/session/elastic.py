@@ -146,7 +146,7 @@ class _Worker:
             if not ended.finished or ended.code:  # Only a successful end leaves nothing to save.
                 self._rescue(str(ended))
             raise SystemExit(ended.code) from ended
-        except (SystemExit, HpcFlError):
+        except SystemExit, HpcFlError:
             self._rescue("")
             raise
         finally:

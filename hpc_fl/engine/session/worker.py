@@ -94,5 +94,5 @@ def newest_checkpoint(config: Config, run_dir: Path | str | None) -> int:
     try:
         folder = newest_run(config.runs, config.name) if run_dir is None else RunDir(Path(run_dir))
         return max(layout.rounds(folder.checkpoints), default=0)
-    except (ConfigError, OSError):  # The first session reports it, if no host has the run.
+    except ConfigError, OSError:  # The first session reports it, if no host has the run.
         return 0

@@ -264,6 +264,6 @@ def are_close(first: object, second: object) -> bool:
             continue
         try:
             torch.testing.assert_close(left, right, equal_nan=True)
-        except (AssertionError, TypeError):
+        except AssertionError, TypeError:
             return False
     return True

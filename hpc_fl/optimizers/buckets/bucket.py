@@ -151,8 +151,8 @@ class Bucket:
 
     def _reallocate_if_referenced(self) -> None:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""
-        # Only the bucket's own views use the storage. A count of 0 is unknown, and so reallocates.
-        if 0 < _storage_uses(self.result) <= self._storage_uses:
+        # Only the bucket's own views use the storage.
+        if _storage_uses(self.result) <= self._storage_uses:
             return
         has_separate_input = self.flat is not self.result
         self.result = torch.empty_like(self.result)
@@ -275,8 +275,6 @@ class _Placeholders:
 
 
 def _storage_uses(tensor: Tensor) -> int:
-    """Return the number of tensors, including views, that share this tensor's storage, or 0 if unknown."""
-    if not hasattr(torch._C, "_storage_Use_Count"):  # The CPU builds of torch 2.6 and 2.7 lack it.
-        return 0
+    """Return the number of tensors, including views, that share this tensor's storage."""
     uses: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
     return uses

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import torch
 from torch import Tensor
@@ -38,8 +38,6 @@ from hpc_fl.optimizers.diloco.island import Island
 from hpc_fl.optimizers.diloco.journal import Journal, JournaledStreams, RevertibleShard
 from hpc_fl.optimizers.diloco.optimizer import DiLoCo
 from hpc_fl.optimizers.diloco.words import DILOCO
-
-T = TypeVar("T")
 
 _OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend", "offload")
 
@@ -190,7 +188,7 @@ class ElasticDiLoCo(DiLoCo):
     def _wait_for_fragments(self) -> None:
         """Do nothing: these islands also call the roll before they apply a fragment."""
 
-    def _repeated(self, operation: Callable[[], T]) -> T:
+    def _repeated[T](self, operation: Callable[[], T]) -> T:
         """Return the result of an operation, which is repeated with the next group after each fault."""
         while True:
             try:

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, compress, pairwise
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -54,8 +54,6 @@ from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
 from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 from hpc_fl.optimizers.local import warn_of_lost_layout
 from hpc_fl.strategies.streams import Fragment
-
-T = TypeVar("T")
 
 
 class OuterLoop(ABC):
@@ -388,7 +386,7 @@ class OuterLoop(ABC):
         is_telling = start is not None or self._transport.size > 1
         return bool(self._island.max(int(is_untrained and is_telling and self._streams.has_moved()))[0])
 
-    def _repeated(self, operation: Callable[[], T]) -> T:
+    def _repeated[T](self, operation: Callable[[], T]) -> T:
         """Return the result of an operation. ElasticDiLoCo repeats it after a fault."""
         return operation()
 

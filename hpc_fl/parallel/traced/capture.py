@@ -326,7 +326,7 @@ def without_compilation(module: nn.Module) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(disable_compilation(module))
         stack.enter_context(EAGER)
-        # torch 2.7 would refuse to trace a compiled function, even though that runs eagerly.
+        # Some versions of torch refuse to trace a compiled function, even though that runs eagerly.
         stack.enter_context(torch._dynamo.config.patch(error_on_nested_fx_trace=False))
         yield
 
@@ -403,7 +403,6 @@ def _trace_with_export(
         module.register_forward_hook(end),
     ):
         warnings.simplefilter("ignore")  # export warns about its temporary changes to recurrent layers
-        # torch 2.6 has another default for strict.
         program = export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("the module mutates buffers in a way that cannot be split into stages")
@@ -463,7 +462,6 @@ def _named_keywords(module: nn.Module, positional: int, keywords: Collection[str
         yield
         return
     names = [*(f"input_{place}" for place in range(positional)), *keywords]
-    # torch 2.6 exports only a function, and no partial.
     named: Any = wraps(forward)(lambda *args, **kwargs: forward(*args, **kwargs))  # noqa: PLW0108
     named.__signature__ = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
     instance_override = {"forward": forward} if "forward" in attributes else {}

@@ -172,7 +172,7 @@ def add_gradient(weight: Tensor, grad: Tensor) -> None:
 def _linear(context: PassContext, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     if not _can_defer(weight, bias):
         return functional.linear(x, weight, bias)
-    result: Tensor = _Linear.apply(context, x, weight, bias)  # type: ignore[no-untyped-call]
+    result: Tensor = _Linear.apply(context, x, weight, bias)
     return result
 
 
@@ -197,7 +197,7 @@ def _convolution(
     conv_args = stride, padding, dilation, transposed, output_padding, groups
     if not _can_defer(weight, bias):
         return torch.convolution(x, weight, bias, *conv_args)
-    result: Tensor = _Convolution.apply(context, x, weight, bias, conv_args)  # type: ignore[no-untyped-call]
+    result: Tensor = _Convolution.apply(context, x, weight, bias, conv_args)
     return result
 
 

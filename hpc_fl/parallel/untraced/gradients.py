@@ -16,7 +16,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge
 from torch.nn.modules._functions import BackwardHookFunction
 
-_HOOKED_NODES: Final = (torch._C._functions.AccumulateGrad, BackwardHookFunction._backward_cls)  # type: ignore[attr-defined]
+_HOOKED_NODES: Final = (torch._C._functions.AccumulateGrad, BackwardHookFunction._backward_cls)
 """The nodes that run the hooks of parameters and modules. They save no tensor, so they recompute nothing."""
 
 

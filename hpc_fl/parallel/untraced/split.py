@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, wraps
 from importlib.util import find_spec
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -18,9 +18,6 @@ from hpc_fl.models.deferred import move_attributes, place_tensor, stop_lending
 from hpc_fl.parallel.untraced.pinning import pin_layers, unpin_layer
 from hpc_fl.parallel.untraced.plan import UntracedPlan
 from hpc_fl.parallel.untraced.turns import Turns
-
-_Arguments = ParamSpec("_Arguments")
-_Returned = TypeVar("_Returned")
 
 _HANDLES: Final = "_hpc_fl_split_hooks"
 """The attribute with a module's hook handles. A copy of the module gets handles for its own hooks."""
@@ -109,11 +106,13 @@ class UntracedSplit(UnsplitShare):
         """Return a context in which code may combine tensors of the model's devices, and differentiate."""
         return nullcontext() if self._turns is None else self._turns.running()
 
-    def around(self, function: Callable[_Arguments, _Returned]) -> Callable[_Arguments, _Returned]:
+    def around[**Arguments, Returned](
+        self, function: Callable[Arguments, Returned]
+    ) -> Callable[Arguments, Returned]:
         """Return a function that calls ``function`` within :meth:`running`."""
 
         @wraps(function)
-        def call(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Returned:
+        def call(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned:
             with self.running():
                 return function(*args, **kwargs)
 

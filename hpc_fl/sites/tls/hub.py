@@ -14,7 +14,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from hpc_fl.comm.threads.hub import Hub, Key
 from hpc_fl.errors import DeadRanksError, TransportError
@@ -35,7 +35,6 @@ CONNECT_TIMEOUT: Final = 20.0
 _OBJECT_BYTES: Final = 32
 """An upper estimate of the memory of the Python objects that one byte of a header describes."""
 
-T = TypeVar("T")
 Say = Callable[[str], object]
 RecordControl = Callable[[str, int], object]
 
@@ -82,7 +81,7 @@ class RemoteHub(Hub, ABC):
         self._thread.start()
         atexit.register(self.close)  # The other ranks then do not wait for this one.
 
-    def _await(self, work: Coroutine[Any, Any, T]) -> T:
+    def _await[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the connection thread and wait for it."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 

@@ -81,7 +81,7 @@ class Listener:
             connection = None  # It is handed over, and must not be aborted below.
         except ProtocolError as error:
             self._say(f"refused: {printable(connection.peer.name) if connection else 'a site'} sent {error}")
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass  # Port scans and other consortia's keys end here. A site prints its own error.
         finally:
             if connection is not None:

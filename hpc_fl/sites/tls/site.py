@@ -107,7 +107,7 @@ class SiteHub(RemoteHub):
             self._send_control("greeting", f"{RELEASE} {time.time()}".encode())
             self._say("connected to the lead; waiting for the other sites")
             self.rank, self.names, self.told = parse_welcome(await self._answer(connection), self.who)
-        except (OSError, EOFError, ConfigError, ProtocolError):
+        except OSError, EOFError, ConfigError, ProtocolError:
             self._connection = None
             connection.abort()
             raise

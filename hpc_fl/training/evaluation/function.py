@@ -235,7 +235,7 @@ def _as_scores(returned: object) -> dict[str, float]:
     for name, value in returned.items():
         try:
             scores[str(name)] = float(value.detach() if isinstance(value, Tensor) else value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise ModelError(
                 f"evaluate.function: the function returned {value!r:.60} as {name!r}. {advice}"
             ) from None

@@ -76,7 +76,7 @@ def _takes_targets_first(function: Metric) -> bool:
     """Return whether a function has scikit-learn's order of arguments, which would be silently swapped."""
     try:
         return next(iter(signature(function).parameters), None) == "y_true"
-    except (TypeError, ValueError):  # A compiled function may have no signature.
+    except TypeError, ValueError:  # A compiled function may have no signature.
         return False
 
 

@@ -146,7 +146,7 @@ def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport:
     try:
         with trial(model.module):
             _promising_vmap(model, store, work)
-    except (ModelError, RuntimeError):
+    except ModelError, RuntimeError:
         refused = True
     return max_over_ranks(transport, float(refused)) == 0
 

@@ -362,7 +362,7 @@ def _as_metrics(returned: Any) -> dict[str, float]:
             str(name): float(value.detach() if isinstance(value, Tensor) else value)
             for name, value in named.items()
         }
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ModelError(
             f"training.local: the function returned {returned!r:.80}. Train the model in place, and return "
             "None, the loss, or a dictionary of numbers."

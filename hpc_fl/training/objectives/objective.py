@@ -122,7 +122,7 @@ def naming_failures(samples: str) -> Iterator[None]:
     """Turn a failure of the model or the loss into a ModelError that says on which ``samples`` it failed."""
     try:
         yield
-    except (HpcFlError, torch.OutOfMemoryError):
+    except HpcFlError, torch.OutOfMemoryError:
         raise
     except (RuntimeError, IndexError, KeyError, TypeError, ValueError) as error:
         reason = str(error).strip().partition("\n")[0]

@@ -215,7 +215,7 @@ def _on_made_up(function: Compare, like: Tensor, rows: Any = slice(None), order:
 def _same(first: Any, second: Any) -> bool:
     try:
         torch.testing.assert_close(first, second, rtol=1e-4, atol=1e-6, equal_nan=True)
-    except (AssertionError, TypeError, ValueError):
+    except AssertionError, TypeError, ValueError:
         return False
     return True
 

@@ -13,7 +13,8 @@ import sys
 import own_warnings  # noqa: F401 - importing it installs its hooks
 
 gc.set_threshold(200_000)
-atexit.register(gc.freeze)
+# Triton prints a report of leaks if the last collection does not reach its objects.
+atexit.register(lambda: "triton" in sys.modules or gc.freeze())
 os.fsync = lambda _: None  # A flush matters only after a power cut, and waits for all tests' files.
 
 if (_address := os.environ.get("HPC_FL_FORK_SERVER")) and not hasattr(sys, "_is_fork"):

@@ -84,6 +84,7 @@ def own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     Path("mine.py").write_text(CODE)
+    monkeypatch.delitem(sys.modules, "mine", raising=False)  # Other tests have a module of this name too.
     import mine
 
     users = {name: dict(zip("xy", (part.tolist() for part in mine.rows(size)), strict=True))

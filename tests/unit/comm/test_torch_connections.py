@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.gloo_ranks import gloo_group, in_threads, release, run_gloo_ranks
+from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.reduction import transport_of
@@ -108,7 +108,7 @@ def test_a_rank_that_leaves_before_connecting_is_an_error_long_before_the_timeou
             open_(groups[index])
 
     groups = gloo_groups(3)
-    release(groups.pop(gone))  # This closes gloo's sockets, as an exit would.
+    del groups[gone]  # This closes gloo's sockets, as an exit would.
     in_threads(2, rank, 20)
 
 

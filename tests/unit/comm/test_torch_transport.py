@@ -16,7 +16,7 @@ import torch.distributed as dist
 from laws import membership_laws
 from laws.transport_laws import LAWS, ranks_agree, split_in_two, staged_tensors
 from support import jobs
-from support.gloo_ranks import gloo_group, in_threads, release, run_gloo_ranks, run_process_groups
+from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks, run_process_groups
 
 from hpc_fl.collectives import AutoDense, allreduce, reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes
@@ -403,7 +403,6 @@ def test_only_the_members_of_a_subgroup_call_and_the_connections_end_with_the_gr
         assert x.tolist() == [1.0] * 9
         reduction(group, TopK(ratio=0.1)).close()
         mixing(group).close()
-        release(group)
 
     store = dist.HashStore()
     before = resources()

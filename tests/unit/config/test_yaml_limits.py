@@ -39,7 +39,9 @@ REJECTED = {
     "aliases": (in_file(lambda: f"name: {laughs()}"), "more than 200,000 values"),
     "merges": (in_file(lambda: f"name: {laughs('{x: 1}', '{{<<: [{}]}}')}"), "more than 200,000 values"),
     "aliases of a long text": (in_file(lambda: f"name: {laughs('x' * 100_000)}"), "longer than 8 MiB"),
-    "flow depth": (in_file(lambda: "name: " + "[" * 1_000_000), "limit of 64 levels"),
+    "flow depth": (in_file(lambda: "name: " + "[" * 100), "limit of 64 levels"),
+    # Newer versions of libyaml stop at their own limit of the nesting, before they give an event.
+    "endless flow depth": (in_file(lambda: "name: " + "[" * 1_000_000), " nest"),
     "block depth": (in_file(lambda: "- " * 1000), "limit of 64 levels"),
     "depth by aliases": (in_file(lambda: f"name: [{CHAIN}]"), "limit of 64 levels"),
     "recursion": (in_file(lambda: "name: &a {x: [*a]}"), "a value that contains it"),

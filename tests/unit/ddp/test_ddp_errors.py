@@ -24,7 +24,6 @@ def test_a_model_that_is_not_ddp_is_rejected():
         hpc_fl.ddp.compress(Net(), "topk")
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="DDP itself rejects some of these")
 def test_unsupported_modules_are_rejected_by_name():
     def work(group):
         hooked = Rank(group, Net()).ddp

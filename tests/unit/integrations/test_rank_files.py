@@ -21,8 +21,6 @@ USERS_FILES = {
 @pytest.fixture
 def models(tmp_path_factory, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    # Before torch 2.9, this table holds earlier tests' groups, and destroying a busy one deadlocks.
-    monkeypatch.setattr(dist.distributed_c10d, "_pg_map", {})
     store = dist.FileStore(str(tmp_path_factory.mktemp("group") / "store"), 1)
     dist.init_process_group("gloo", store=store, rank=0, world_size=1)
     wrapper = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 import torch
 from laws.training_laws import config, params_of, run
-from support.features import needs_muon
 from torch import Tensor, nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -76,7 +75,6 @@ def test_hidden_matrices_of_gpt2() -> None:
     assert found == {f"inner.transformer.h.0.{layer}.weight" for layer in layers}
 
 
-@needs_muon
 @pytest.mark.parametrize("strategy", ["diloco", "scaffold"])
 def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     training = {"epochs": 1, "batch_size": 8, "optimizer": MUON, "keep_optimizer": True, "executor": "auto"}
@@ -92,7 +90,6 @@ def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     assert f"{format_bytes(4 * 6 * numbers)} for 6 parties" in line
 
 
-@needs_muon
 @pytest.mark.slow
 def test_muon_trains_a_party_that_is_split_over_two_ranks(tmp_path: Path) -> None:
     """One of them has no hidden matrix."""
@@ -104,7 +101,6 @@ def test_muon_trains_a_party_that_is_split_over_two_ranks(tmp_path: Path) -> Non
     torch.testing.assert_close(torch.cat(found), whole, rtol=0, atol=ROUNDING)
 
 
-@needs_muon
 def test_a_script_steps_saves_and_loads_both() -> None:
     x = torch.randn(30, 4, generator=torch.Generator().manual_seed(0))
     y = torch.arange(30) % 3
@@ -132,7 +128,6 @@ def test_a_script_steps_saves_and_loads_both() -> None:
     assert torch.equal(parts.model.values, whole.model.values)
 
 
-@needs_muon
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
@@ -164,7 +159,6 @@ def matrices() -> nn.Module:
     return nn.Sequential(nn.Linear(5, 6, bias=False), nn.Tanh(), nn.Linear(6, 3, bias=False))
 
 
-@needs_muon
 def test_a_model_of_matrices_alone_is_moved_whole(tmp_path: Path) -> None:
     """As it was before there was another optimiser for the rest, unless that is named."""
     muon: dict[str, Any] = {"steps": 2, "executor": "loop", "optimizer": {"name": "Muon", "lr": 0.05}}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TypeVar
 from zlib import crc32
 
 import numpy as np
@@ -67,8 +66,6 @@ from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.exchange.robust.attack import mislabelled
 from hpc_fl.training.seeding import Stream
-
-_Data = TypeVar("_Data", bound=data.Dataset | data.LocalData)
 
 
 def read_divided(config: Config) -> tuple[Config, data.Dataset | data.LocalData]:
@@ -169,7 +166,7 @@ def _learns_labels_as_numbers(config: Config, parties: Parties) -> bool:
     return config.training.loss in LOSSES_OF_NUMBERS and empty_batch(dataset)[1].ndim == 1
 
 
-def _with_at_least_two_classes(opened: _Data) -> _Data:
+def _with_at_least_two_classes[Data: data.Dataset | data.LocalData](opened: Data) -> Data:
     """Raise one class to two, because the model's width must not reveal whether any label is 1."""
     if isinstance(opened, data.LocalData) and (named := opened.named) is not None:
         widened = replace(named, open=lambda names: _with_at_least_two_classes(named.open(names)))

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from inspect import signature
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from hpc_fl.comm.gate.kinds.scores import METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
@@ -35,8 +35,6 @@ from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics, is_stat
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.objectives.losses import LOSSES, CustomLoss, Loss
 from hpc_fl.training.objectives.objective import OwnLoss, reads_batches, standard_loss
-
-E = TypeVar("E", bound=Evaluator)
 
 _log = logging.getLogger(__name__)
 _FULL_BATCH_PART: Final = 256
@@ -97,7 +95,7 @@ def _load_metric(name: str, path: str) -> Metric:
         return imported
     try:
         signature(imported).bind()  # This fails if the function requires arguments.
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return imported
     return imported()
 
@@ -115,7 +113,9 @@ def evaluation_batch(context: RunContext) -> int:
     return context.config.training.batch_size or (_FULL_BATCH_PART if batched else 1)
 
 
-def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | None, **options: Any) -> E:
+def make_evaluator[E: Evaluator](
+    kind: type[E], context: RunContext, metrics: UserMetrics | None, **options: Any
+) -> E:
     """Build an evaluator, and try it on the initial model. Every rank must call this.
 
     Raises:

@@ -55,7 +55,7 @@ def _function(
         function = partial(function, run_config=config)
     try:
         signature(function).bind(None, None, None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(
             f"{key}: got {function!r:.80}, expected a function of (model, batches, context)"
         ) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -21,9 +21,6 @@ from hpc_fl.training.executors.loop import Backward
 
 if TYPE_CHECKING:
     from rich.table import Table
-
-_Arguments = ParamSpec("_Arguments")
-_Returned = TypeVar("_Returned")
 
 
 @dataclass(frozen=True)
@@ -83,7 +80,9 @@ class Stages(Protocol):
     def notices(self, model: FlatModel) -> Iterator[str]:
         """Yield the plan's warnings, and a sentence for each consequence that the user may not expect."""
 
-    def around(self, function: Callable[_Arguments, _Returned]) -> Callable[_Arguments, _Returned]:
+    def around[**Arguments, Returned](
+        self, function: Callable[Arguments, Returned]
+    ) -> Callable[Arguments, Returned]:
         """Return a user's function in a form that can call the model."""
 
     def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor
@@ -46,8 +46,6 @@ from hpc_fl.training.objectives.objective import reads_batches
 if TYPE_CHECKING:
     from rich.table import Table
 
-_Arguments = ParamSpec("_Arguments")
-_Returned = TypeVar("_Returned")
 
 _MOST_UNSHARDED: Final = 0.2
 """Beyond this share, the first of two devices stores more than 0.6 of the model."""
@@ -163,7 +161,9 @@ class TracedStages(Split):
                 "that are closer to those of the unsplit model."
             )
 
-    def around(self, function: Callable[_Arguments, _Returned]) -> Callable[_Arguments, _Returned]:
+    def around[**ArgumentsT, Returned](
+        self, function: Callable[ArgumentsT, Returned]
+    ) -> Callable[ArgumentsT, Returned]:
         return function
 
     def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:
