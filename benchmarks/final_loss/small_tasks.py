@@ -62,8 +62,8 @@ class _Block(nn.Module):
         future = torch.full((x.shape[1],) * 2, -1e4).triu(1)  # the causal mask (tokens, tokens)
         weights = (query @ key.mT / query.shape[-1] ** 0.5 + future).softmax(-1)
         x = x + self.out((weights @ value).transpose(1, 2).flatten(2))
-        change: Tensor = self.mlp(x)
-        return x + change
+        output: Tensor = x + self.mlp(x)
+        return output
 
 
 def _embedding(rows: int, width: int) -> nn.Parameter:

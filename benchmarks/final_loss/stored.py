@@ -40,7 +40,7 @@ class StoredRuns:
 
 def _key(run: Run) -> dict[str, Any]:
     """Return what determines a run's result: its fields, its files' contents and any compressing code."""
-    key = asdict(run) | {"sources": [_content_of(source) for source in run.sources]}
+    key: dict[str, Any] = asdict(run) | {"sources": [_content_of(source) for source in run.sources]}
     key["lr"] = f"{TASKS[run.task].lr * key.pop('lr_factor'):.6g}"
     if run.saving is None and not run.codec:
         return key | {"nodes": 1}  # DDP's own allreduce knows no nodes.

@@ -22,7 +22,7 @@ from itertools import pairwise
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import psutil
 import torch
@@ -281,13 +281,12 @@ def _train_by_hpc_fl(
 
 def _load_model(job: Job) -> nn.Module:
     models = import_module("transformers").AutoModelForCausalLM
-    model: nn.Module
     if job.model == TINY:
         torch.default_generator.manual_seed(job.seed)  # All ranks and runs start from the same weights.
         model = models.from_config(_model_config(job))
     else:
         model = models.from_pretrained(job.model, config=_model_config(job), dtype=torch.float32)
-    return model
+    return cast(nn.Module, model)
 
 
 def model_without_weights(job: Job) -> Any:

@@ -250,7 +250,7 @@ class RunDir:
         Raises:
             HpcFlError: If the folder cannot be written, or the run began with other data.
         """
-        metadata = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
+        metadata: dict[str, Any] = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first, facts[DATA])

@@ -139,7 +139,7 @@ class Outbox:
     def _count(self, parties: Sequence[int], weights: NDArray[np.float32], losses: Tensor) -> None:
         self.parties += parties
         shares = torch.from_numpy(weights / np.float32(self.total))
-        self.sums += (weights.sum(), torch.dot(shares, losses).item(), len(weights))
+        self.sums += (float(weights.sum()), torch.dot(shares, losses).item(), len(weights))
 
     def rescale(self, before: float, after: float) -> None:
         """Multiply the buffers by ``before / after``, a ratio of total weights, unless ``after`` is 0."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -56,9 +56,8 @@ class SelectionTable:
         starts, stops = np.array([self._spans[node] for node in nodes], np.int64).T.copy()
         term_arrays = move_all_like([starts, stops, np.array(weights, np.float32)], self._values)
         parts = [buffer[self._part] for buffer in buffers]
-        backend_of(parts[0]).mix_sparse(
-            *[self._indices, self._values, *term_arrays, self._flips, *factors, *parts]
-        )
+        arguments: list[Any] = [self._indices, self._values, *term_arrays, self._flips, *factors, *parts]
+        backend_of(parts[0]).mix_sparse(*arguments)
 
 
 def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list[SelectionTable]:

@@ -112,8 +112,8 @@ class _Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.attention(self.norm_attention(x))
-        change: Tensor = self.contract(functional.gelu(self.expand(self.norm_mlp(x))))
-        return x + change
+        output: Tensor = x + self.contract(functional.gelu(self.expand(self.norm_mlp(x))))
+        return output
 
 
 class _Attention(nn.Module):

@@ -235,7 +235,8 @@ class Ckks(HomomorphicScheme):
 
     def _decrypt(self, message: bytes) -> NDArray[np.int64]:
         values = np.concatenate([np.empty(0), *(vector.decrypt() for vector in self._vectors(message))])
-        return np.rint(values / _CKKS_UNIT).astype(np.int64)
+        integers: NDArray[np.int64] = np.rint(values / _CKKS_UNIT).astype(np.int64)
+        return integers
 
     def _encrypt(self, x: NDArray[Any]) -> bytes:
         import tenseal

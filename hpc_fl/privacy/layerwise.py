@@ -192,7 +192,8 @@ class _Checker(TorchFunctionMode):
         """Run a linear layer or a convolution, and record the call if it has a trained parameter."""
         if kwargs or not args:
             return None
-        weight, bias, *options = args if len(args) > 1 else (*args, None)  # The bias may be omitted.
+        arguments: tuple[Any, ...] = args if len(args) > 1 else (*args, None)  # The bias may be omitted.
+        weight, bias, *options = arguments
         parameters = [weight] if bias is None else [weight, bias]
 
         # Refuse a weight that is computed from the samples, or from a trained parameter.

@@ -48,10 +48,8 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
         return np.ones(len(ids), bool)
     order = np.random.default_rng().permutation(len(ids))  # A table's order could reveal something.
     key = X25519PrivateKey.generate()
-    blinded_ids = _blind(
-        key,
-        np.frombuffer(b"".join(_hashed(ids[place]) for place in order), np.uint8).reshape(-1, _POINT),
-    )
+    hashes = (_hashed(ids[place]) for place in order.tolist())
+    blinded_ids = _blind(key, np.frombuffer(b"".join(hashes), np.uint8).reshape(-1, _POINT))
 
     # The label owner's points are cut into one part for each other rank.
     sizes = allgather_integers(transport, len(ids))[:, 0].tolist()

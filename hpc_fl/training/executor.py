@@ -122,7 +122,10 @@ class Trained:
         if len(rows) == len(self.party_ids):
             return self
         ids = tuple(self.party_ids[row] for row in rows)
-        return Trained(ids, self.update[rows], self.loss[rows], self.samples[rows], self.steps[rows])
+        # A tensor accepts a NumPy array as its index, which torch's stubs omit.
+        update = self.update[rows]  # type: ignore[index]
+        loss = self.loss[rows]  # type: ignore[index]
+        return Trained(ids, update, loss, self.samples[rows], self.steps[rows])
 
 
 class LocalBuffers:

@@ -186,7 +186,7 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
 
     comm = mpi.COMM_WORLD.Dup()
     peer = transport.rank ^ 1  # Ranks 0 and 1 are a pair, 2 and 3, and so on.
-    views: dict[int, tuple[object, object]] = {}  # the arrays to send and to receive, by the buffer's address
+    views: dict[int, tuple[Any, Any]] = {}  # the arrays to send and to receive, by the buffer's address
 
     def swap(buffer: Tensor) -> None:
         # Cache the NumPy views, so that creating them is not counted against MPI.

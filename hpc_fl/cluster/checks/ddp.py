@@ -98,7 +98,7 @@ class _CpuSyncBatchNorm(nn.BatchNorm1d):
 
     def forward(self, x: Tensor) -> Tensor:
         moments = torch.stack([x.mean(0), x.square().mean(0)])
-        mean, square = _MeanOverRanks.apply(moments)  # type: ignore[no-untyped-call]
+        mean, square = _MeanOverRanks.apply(moments)
         return torch.addcmul(self.bias, self.weight, (x - mean) / (square - mean**2 + self.eps).sqrt())
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -58,7 +58,7 @@ class RankLoads:
         trainers = max(1, min(ranks - self.config.comm.servers, len(sizes)))
         homes = None if self.obstacle is None else self._homes(trainers)
 
-        by_round = []
+        by_round: list[Any] = []
         for cohort in self._cohorts():
             counts = sizes[cohort]
             steps = local.total(counts, cohort).astype(np.float64)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -269,7 +269,7 @@ class _SpanKernels:
             parts = [np.ascontiguousarray(part) for part in (rows[:, code_range], scales[:, scale_range])]
             arguments = *upload([*parts, shares], run.device), width, factor, run.read(base), weight
             with run.write(out) as target:
-                self._on(run.device).sum_rounded(*[*arguments, target, key])
+                self._on(run.device).sum_rounded(*cast(Any, [*arguments, target, key]))
 
     def encode_difference(
         self, x: Array, public: Array, residual: Array, bits: Array, *by_block: Array
@@ -289,7 +289,7 @@ class _SpanKernels:
             payloads = upload([*source_parts, np.arange(len(sources), dtype=np.int32), weights], run.device)
             with ExitStack() as written:
                 targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
-                self._on(run.device).mix_lookahead(*[*payloads, *coefficients, *targets])
+                self._on(run.device).mix_lookahead(*cast(Any, [*payloads, *coefficients, *targets]))
 
     def store_difference(self, x: Array, public: Array, residual: Array, squares: Array) -> None:
         with self._outputs() as output:
@@ -318,7 +318,7 @@ class _SpanKernels:
             run_flips = None if flips is None else upload([flips], run.device)[0]
             with ExitStack() as written:
                 targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
-                self._on(run.device).mix_sparse(*[*payloads, run_flips, *coefficients, *targets])
+                self._on(run.device).mix_sparse(*cast(Any, [*payloads, run_flips, *coefficients, *targets]))
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         for run in runs_of(x, ROTATED_BLOCK):
@@ -348,7 +348,9 @@ class _SpanKernels:
             part = words[run.start : run.stop]
             *scaling, run_words = upload([exponents[blocks], scales, part], run.device)
             with run.write(out) as target:
-                self._on(run.device).decode_fixed(run_words, first + run.start, *[*scaling, *form, target])
+                self._on(run.device).decode_fixed(
+                    run_words, first + run.start, *cast(Any, [*scaling, *form, target])
+                )
 
     def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
         out.fill(0)

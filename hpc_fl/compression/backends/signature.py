@@ -75,8 +75,8 @@ class Signature:
             name: get_args(hints[name]) if get_origin(hints[name]) is Annotated else (hints[name], None)
             for name in self._names
         }
-        self._numbers = [(name, *kind) for name, kind in kinds.items() if kind[0] in (int, float)]
-        arrays = [(name, *kind) for name, kind in kinds.items() if isinstance(kind[1], In)]
+        self._numbers: list[Any] = [(name, *kind) for name, kind in kinds.items() if kind[0] in (int, float)]
+        arrays: list[Any] = [(name, *kind) for name, kind in kinds.items() if isinstance(kind[1], In)]
         # Arrays that define a named length come before arrays whose length is derived from it.
         self._arrays = sorted(arrays, key=lambda array: callable(array[2].length))
         self.outputs = [name for name, _, rule in arrays if isinstance(rule, Out)]

@@ -380,7 +380,8 @@ class IterableSource(_Probed, StreamSource):
     def open(self, pass_: int) -> Iterator[Any]:
         if hasattr(self._dataset, "set_epoch"):
             self._dataset.set_epoch(pass_)
-        return iter(self._dataset)
+        samples: Iterator[Any] = iter(self._dataset)
+        return samples
 
     def collate(self, samples: list[Any]) -> Batch:
         return self._collate(samples, len(samples), "samples of the stream")

@@ -216,7 +216,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     )
 
     # Collect the arguments that only some runs have.
-    arguments = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
+    arguments: dict[str, Any] = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]

@@ -61,7 +61,8 @@ class LentAggregate:
         # The reference is weak, so that ``reclaim`` copies nothing once the result has been dropped.
         lent = _Buffers(result.buffers, self._copies)
         self._lent = weakref.ref(lent)
-        return _LentResult(**vars(result) | {"buffers": lent})
+        arguments: dict[str, Any] = vars(result) | {"buffers": lent}
+        return _LentResult(**arguments)
 
     def reclaim(self) -> None:
         """Free the working model for other values."""

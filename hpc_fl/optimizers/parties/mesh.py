@@ -5,6 +5,7 @@ import os
 import socket
 import warnings
 from datetime import timedelta
+from typing import cast
 
 import torch
 from torch import distributed as dist
@@ -57,7 +58,7 @@ def party_mesh(
     ranks = _divide(list(nodes.values()), ranks_per_party)  # (parties, ranks per party)
     # The columns of ``ranks`` run across the parties, and its rows inside them. [0] is this rank's group.
     groups = [
-        dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0]  # type: ignore[no-untyped-call]
+        cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0])
         for rows in (ranks.T, ranks)
     ]
     PARTY_GROUPS.update(groups)

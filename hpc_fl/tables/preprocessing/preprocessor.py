@@ -296,7 +296,8 @@ class Preprocessor:
 
 def _feature_from_json(tree: dict[str, Any]) -> Feature:
     bounds = tree.get("bounds")
-    return Feature(**tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)})
+    arguments: dict[str, Any] = tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)}
+    return Feature(**arguments)
 
 
 def as_preprocessor(recipe: Preprocessing | None) -> Preprocessor | None:

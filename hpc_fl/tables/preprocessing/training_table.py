@@ -120,7 +120,7 @@ def compare_tables(
     # For each category: its rows, and the number of tables that share it.
     totals = np.zeros((2, starts[-1]), np.int64)
     for counts in counts_by_party.values():
-        totals += [counts.clip(0), counts > 0]
+        totals += np.array([counts.clip(0), counts > 0])
     rows, sharing = sites.sum(totals)
 
     for party, counts in counts_by_party.items():

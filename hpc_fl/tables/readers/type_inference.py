@@ -172,7 +172,7 @@ class UntypedColumn:
                 signs.setdefault(value, set()).add(word if word in bounds else "")
         loses_some = bool(bands & unparsed) or any(len(spellings) > 1 for spellings in signs.values())
         # In a short table, measurements have few distinct values too, but seldom repeat.
-        return loses_some and 2 * len(present) <= self._filled(present).sum()
+        return loses_some and 2 * len(present) <= int(self._filled(present).sum())
 
     def _parse_numbers(self, present: Sequence[str]) -> tuple[list[float], list[str], str]:
         """Parse cells without their comparison signs, their currencies, and the unit if all share one.

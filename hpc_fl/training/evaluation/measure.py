@@ -119,8 +119,8 @@ class Measure:
         Of a store that is read on demand, only the batches of ``part``, (rank, ranks), are scored.
         """
         if not reads_batches(self._model, store):
-            return self.samples(store.x, store.y, observe).sum(0)  # type: ignore[no-any-return]
-        return self._scan(store, store.party_ids, part, observe).sum(0)  # type: ignore[no-any-return]
+            return self.samples(store.x, store.y, observe).sum(0)
+        return self._scan(store, store.party_ids, part, observe).sum(0)
 
     def by_parties(
         self, store: PartyStore, parties: Sequence[int], observe: Observer | None = None

@@ -143,7 +143,8 @@ def curves_of(rows: Sequence[Row]) -> list[Curve]:
     curves: dict[Point, Curve] = {}
     for row in sorted(rows, key=lambda row: int(row["ranks"])):
         values: dict[str, Any] = {column.name: row[column.name] for column in fields(Point)}
-        point = Point(**values | {name: int(values[name]) for name in ("ranks", "parties", "params")})
+        values |= {name: int(values[name]) for name in ("ranks", "parties", "params")}
+        point = Point(**values)
         graph = "allreduce" if point.topology == NONE else f"gossip ({point.topology})"
         new = Curve(row.get("label") or f"{graph}, {point.codec}", point.scaling)
         curves.setdefault(replace(point, ranks=0), new).add(point, row)

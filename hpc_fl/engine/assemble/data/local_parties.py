@@ -210,7 +210,8 @@ def _facts(
     parties: Sequence[Metadata], test: Fingerprint, classes: int | None, *, private: bool
 ) -> Fingerprint:
     """Return the fingerprint of parties in the order of their ids, which does not depend on their ranks."""
-    sizes = np.array([(party["samples"], party["held_out"]) for party in parties])
+    counts: list[Any] = [(party["samples"], party["held_out"]) for party in parties]
+    sizes = np.array(counts)
     facts = {"training samples": int(sizes[:, 0].sum()), "classes": classes, **parties[0]["layout"]}
     facts["checksum of the parties' sizes"] = checksum(sizes)
     if private:

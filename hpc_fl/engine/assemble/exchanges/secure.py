@@ -63,7 +63,7 @@ def make_private_exchange(
     # ``exact`` is the secure sum at full precision. Updates may use one with fewer bits.
     exact = None if section.secure is None else _secure_sum(context, section.secure, bits=32)
     in_sum = _sums_integers(context.config)
-    with_transforms = options | {"transforms": make_transforms(context, exact, in_sum=in_sum)}
+    with_transforms: dict[str, Any] = options | {"transforms": make_transforms(context, exact, in_sum=in_sum)}
     if in_sum:
         return NoisySumExchange(
             transport,

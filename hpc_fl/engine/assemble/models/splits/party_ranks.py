@@ -67,7 +67,7 @@ def require_same_rows(parties: Parties, party: Transport) -> None:
         tensors = [] if example is None else list(example.tensors())
     else:
         tensors = [store.x, store.y]
-    numbers = [*store.party_ids, store.counts.sum()]
+    numbers = [*store.party_ids, int(store.counts.sum())]
     are_equal = _close_sums if gate_of(party) is None else _equal_in_private
     if not are_equal(numbers, tensors, party):
         raise DataError(
