@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any, Final
 
 from pydantic import BaseModel
@@ -13,6 +13,7 @@ from hpc_fl.config.functions import import_function
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
+from hpc_fl.core.signatures import signature
 from hpc_fl.errors import ConfigError
 
 _WORDS_FOR_FALSE: Final = frozenset(("false", "f", "no", "n", "off", "0", "none", "null"))

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from inspect import signature
 from types import ModuleType
 from typing import Any, Final, cast
 
@@ -19,6 +18,7 @@ from hpc_fl.config.functions import import_function
 from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import Segment
+from hpc_fl.core.signatures import signature
 from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.strategies import DPSGD, Decentralised, DiLoCo, Strategy

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cached_property, partial, wraps
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -24,6 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.core.forward import Arguments, split_keywords
 from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import EAGER, disable_compilation, uncompiled_name

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Any, Final
 
+from hpc_fl.core.signatures import signature
+
 
 @dataclass(frozen=True)
 class _Library:
@@ -44,10 +46,7 @@ def _has_argument(position: int, name: str) -> Callable[[Any], bool]:
 
     def accepts(candidate: Any) -> bool:
         with suppress(ValueError, IndexError):
-            return (
-                inspect.isfunction(candidate)
-                and list(inspect.signature(candidate).parameters)[position] == name
-            )
+            return inspect.isfunction(candidate) and list(signature(candidate).parameters)[position] == name
         return False
 
     return accepts
@@ -118,7 +117,7 @@ def is_extension_component(section: str, candidate: Any) -> bool:
     if libraries is _MODELS:
         return _has_argument(0, "input_shape")(candidate) or _refers_to_modules(inspect.unwrap(candidate))
     # A loss or a metric gets outputs and targets, and no argument from the configuration.
-    parameters = inspect.signature(candidate).parameters.values()
+    parameters = signature(candidate).parameters.values()
     return sum(parameter.default is parameter.empty for parameter in parameters) == 2
 
 

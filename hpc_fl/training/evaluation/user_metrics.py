@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
-from inspect import signature
 from io import BytesIO
 from math import nan, prod
 from typing import Any, TypeAlias
@@ -27,6 +26,7 @@ from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.scores import METRIC_RESULTS, METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.signatures import signature
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.training.evaluation.measure import Sum, ring_bytes

@@ -21,7 +21,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
-from inspect import Parameter, signature
+from inspect import Parameter
 from math import isclose, isfinite, isnan, nan
 from typing import Final
 
@@ -43,6 +43,7 @@ from hpc_fl.core.forward import (
 from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.signatures import signature
 from hpc_fl.data.batch import TARGET_KEYS, Batch
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError, ModelError

@@ -12,7 +12,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
-from inspect import signature
 from math import prod
 from typing import Final
 
@@ -40,6 +39,7 @@ from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
+from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import ModelShare, as_bytes, input_dtype, named_tensors
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.precision import in_float64

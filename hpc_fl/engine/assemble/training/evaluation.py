@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from inspect import signature
 from typing import Any, Final, cast
 
 from hpc_fl.comm.gate.kinds.scores import METRIC_STATES
@@ -15,6 +14,7 @@ from hpc_fl.config.functions import import_function
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.signatures import signature
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.source import has_soft_labels

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from inspect import signature
 from typing import Any
 
 import torch
@@ -13,6 +12,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.flat import personal_names
+from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.plan.components import has_parameter
