@@ -71,6 +71,7 @@ def _preload():
     """
     libraries = []
     atexit.register(_leak_modules, libraries)  # registered first, so that it runs last
+    sys.modules["triton"] = None  # Only GPUs need it, and it would report its frozen objects as leaks.
     for name in PRELOADED:
         import_module(name)
     gc.freeze()

@@ -411,11 +411,12 @@ def steps_without_an_exchange_are_errors():
     ):
         with pytest.raises(error, match=message):
             rank.loss(0).backward()
+    outside.model.set_manual_backward_finalization(True)
     outside.model.set_requires_gradient_sync(False)
     outside.loss(0).backward()
     outside.model.set_requires_gradient_sync(True)
     with pytest.raises(ModelError, match="outside backward"):
-        outside.model._get_fsdp_state()._root_post_backward_final_callback()
+        outside.model.finalize_backward()
 
 
 @check

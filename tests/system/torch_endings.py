@@ -119,6 +119,7 @@ def harmless_early_exit():
 
 def regrouped():
     """Create the default group three times, the last time with other ranks, and close nothing."""
+    os.environ["TORCH_FR_BUFFER_SIZE"] = "0"  # torch's flight recorder warns of a changed rank.
     me = int(os.environ["RANK"])
     counts = []
     for turn, rank in enumerate((me, me, RANKS - 1 - me)):

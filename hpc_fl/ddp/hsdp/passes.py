@@ -59,9 +59,9 @@ class BackwardPasses:
             return
         if torch._C._current_graph_task_id() < 0:
             raise ModelError(
-                "ddp.compress: FSDP2 has reduced gradients outside backward(), as a pipeline schedule makes "
-                "it do. That is not supported. Call set_requires_gradient_sync(True) before a step's last "
-                "backward()."
+                "ddp.compress: FSDP2 has reduced gradients outside backward(), as under a pipeline schedule "
+                "or set_manual_backward_finalization. Neither is supported. Call "
+                "set_requires_gradient_sync(True) before a step's last backward()."
             )
         if not self._continues:
             self._on_begin()
