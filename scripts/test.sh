@@ -8,7 +8,7 @@
 #   bash scripts/test.sh --record        like --all, but also runs the costly cases, and writes the costs by which the
 #                                        cases are selected into tests/support/costs.json
 #   bash scripts/test.sh --null-cuda     the device tests and a step's cost on CUDA builds of torch and CuPy, without a
-#                                        GPU; installs 4 GB into the user's cache (see tests/null_cuda/README.md)
+#                                        GPU; installs CuPy into the user's cache (see tests/null_cuda/README.md)
 #   bash scripts/test.sh [FLAG] ARGS     only the tests that these pytest arguments select, e.g. tests/unit/comm -x;
 #                                        --ignore-costs among them adds the cases that CI leaves out
 #
@@ -182,7 +182,7 @@ fi
 if [[ -s "$HPC_FL_NO_DEVICES_NOTE" ]]; then
     printf '%s\n' "== skipped: all device tests (tests/gpu). Each $(<"$HPC_FL_NO_DEVICES_NOTE")" \
         '   Without a GPU, run them in one of these ways:' \
-        '   - on a CUDA build of torch over a null driver (4 GB): bash scripts/test.sh --null-cuda' \
+        '   - on a CUDA build of torch over a null driver: bash scripts/test.sh --null-cuda' \
         '   - on the stand-in GPUs: install what tests/standin/README.md names, and repeat this command'
 fi
 rm -f -- "$HPC_FL_NO_DEVICES_NOTE"
