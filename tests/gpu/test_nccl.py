@@ -1,12 +1,14 @@
 """GPU tensors go through NCCL, within the rules that the strict stand-in (tests/standin/nccl.py) enforces."""
 
 import ast
+import gc
 import inspect
 import logging
 import os
 import re
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -394,3 +396,18 @@ def test_the_stand_in_offers_only_what_torch_declares():
             if inspect.isfunction(method) and not name.startswith("_"):
                 parameters = ".*".join(f"{parameter}:" for parameter in inspect.signature(method).parameters)
                 assert re.search(parameters, getattr(real, name).__doc__), name
+
+
+def test_a_communicator_outlives_its_abort_because_torchs_works_point_to_it():
+    def rank(t):
+        t.allreduce(torch.ones(N, device="cuda"))
+        (communicator,) = map(weakref.ref, t._nccl._communicators.values())
+        finished.wait(30)
+        t.revoke()
+        wait_until(lambda: not t._nccl._communicators)
+        with t._nccl._aborting:
+            gc.collect()
+        assert communicator() is not None
+
+    finished = threading.Barrier(2)
+    on_gpus(2, rank)

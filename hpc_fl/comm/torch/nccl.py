@@ -91,6 +91,7 @@ class Nccl:
         self.scope = scope
         self.order = LaunchOrder(mesh.rank, mesh.size)
         self._communicators: dict[tuple[tuple[int, int], ...], Any] = {}
+        self._ended: list[Any] = []  # A work points to its communicator, but does not keep it alive.
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
         self._notices: set[str] = set()
         self._aborting = threading.Lock()
@@ -185,6 +186,7 @@ class Nccl:
         self.order.fail(DeadRanksError(ABORTED, ()))
         with self._aborting:
             taken = [self._communicators.pop(members, None) for members in list(self._communicators)]
+            self._ended += filter(None, taken)
             # An abort can wait for another communicator's operation, so all of them run at once.
             aborts = [threading.Thread(target=communicator.abort) for communicator in filter(None, taken)]
             for abort in aborts:
@@ -197,6 +199,7 @@ class Nccl:
         self.order.join()
         while self._communicators:
             _, communicator = self._communicators.popitem()
+            self._ended.append(communicator)
             communicator.shutdown()
 
 
