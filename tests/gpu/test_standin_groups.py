@@ -13,6 +13,8 @@ from support.gloo_ranks import in_threads
 from torch import nn
 from torch.nn.modules._functions import SyncBatchNorm
 
+from hpc_fl.optimizers.parties import mesh
+
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 
 
@@ -118,6 +120,16 @@ def test_split_group_gives_each_rank_its_subgroup():
         return pair.rank(), x.item()
 
     assert on_ranks(4, work) == [(0, 2), (0, 4), (1, 2), (1, 4)]
+
+
+def test_a_party_mesh_binds_its_groups_to_the_ranks_gpu(monkeypatch):
+    monkeypatch.setattr(mesh, "device_rank", lambda _: 1)  # torch would take the GPU of the global rank, 0.
+    try:
+        groups = [*mesh.party_mesh().get_all_groups(), dist.group.WORLD]
+        assert torch.cuda.current_device() == 1
+        assert {group.bound_device_id for group in groups} == {torch.device("cuda", 1)}
+    finally:
+        dist.destroy_process_group()
 
 
 def test_init_process_group_and_new_group_return_the_stand_in():

@@ -403,8 +403,9 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     _group_name = ""
     _gloo = None
 
-    def __init__(self, store, rank, size, options=GROUP_TIMEOUT, _device=None):
+    def __init__(self, store, rank, size, options=GROUP_TIMEOUT, device_id=None):
         dist.ProcessGroup.__init__(self, rank, size)
+        self.bound_device_id = device_id
         self._set_up(store, rank, size)
         self.options = self.Options()
         self._splits = Counter()

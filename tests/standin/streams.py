@@ -23,6 +23,8 @@ def _complete(queue):
 
 
 class Stream:
+    device_type = 1  # c10's number of CUDA
+
     def __init__(self, device=None, priority=0):
         self.device_index = device_index(device)
         self.cuda_stream = next(_ids)
@@ -31,6 +33,10 @@ class Stream:
     @property
     def device(self):
         return torch.device("cuda", self.device_index)
+
+    @property
+    def stream_id(self):
+        return self.cuda_stream
 
     @property
     def _queue(self):

@@ -48,7 +48,9 @@ def _process_group(transport: TorchTransport, device: torch.device, name: str) -
     size = transport.size
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(address)
     backend = "nccl" if device.type == "cuda" else "gloo"
-    dist.init_process_group(backend, store=PrefixStore(f"doctor/{name}", store), rank=rank, world_size=size)
+    gpu = device if device.type == "cuda" else None
+    own_store = PrefixStore(f"doctor/{name}", store)
+    dist.init_process_group(backend, store=own_store, rank=rank, world_size=size, device_id=gpu)
     yield
     dist.destroy_process_group()
 

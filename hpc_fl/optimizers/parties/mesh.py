@@ -40,9 +40,8 @@ def party_mesh(
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
     # With gloo, offloading needs no GPU memory.
     backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
-    needs_start = not dist.is_initialized()
-    if needs_start:
-        _start(backend, timeout)
+    if not dist.is_initialized():
+        _start(backend, device, timeout)
 
     # Group the ranks by node. GROUP_RANK tells apart torchrun's agents, which may share a host.
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
@@ -51,9 +50,6 @@ def party_mesh(
     nodes: dict[object, list[int]] = {}
     for rank, node in enumerate(hosts):
         nodes.setdefault(node, []).append(rank)
-    if needs_start and device == "cuda":
-        local_rank = nodes[hosts[dist.get_rank()]].index(dist.get_rank())
-        torch.cuda.set_device(device_rank(local_rank) % torch.cuda.device_count())
 
     ranks = _divide(list(nodes.values()), ranks_per_party)  # (parties, ranks per party)
     # The columns of ``ranks`` run across the parties, and its rows inside them. [0] is this rank's group.
@@ -87,14 +83,25 @@ def _divide(nodes: list[list[int]], ranks_per_party: int | None) -> torch.Tensor
     return torch.tensor(ranks, device="cpu").view(-1, size).sort().values
 
 
-def _start(backend: str, timeout: timedelta) -> None:
+def _select_gpu(device: str, local_rank: int) -> torch.device | None:
+    """Make this rank's GPU current and return it. NCCL would otherwise take one by the global rank."""
+    if device != "cuda":
+        return None
+    gpu = torch.device("cuda", device_rank(local_rank) % torch.cuda.device_count())
+    torch.cuda.set_device(gpu)
+    return gpu
+
+
+def _start(backend: str, device: str, timeout: timedelta) -> None:
     """Initialise torch.distributed on the launcher's ranks."""
     launch = sized_launch()
     if launch is None:
-        dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1)
+        dist.init_process_group(
+            backend, store=HashStore(), rank=0, world_size=1, device_id=_select_gpu(device, 0)
+        )
         return
     if launch.needs_torch:
-        dist.init_process_group(backend, timeout=timeout)
+        dist.init_process_group(backend, timeout=timeout, device_id=_select_gpu(device, launch.rank))
         return
 
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
@@ -114,7 +121,8 @@ def _start(backend: str, timeout: timedelta) -> None:
     os.environ.setdefault(
         "GLOO_SOCKET_IFNAME", addresses.interface_of(addresses.address_towards(host) or host)
     )
+    gpu = _select_gpu(device, transport.local_rank)
     dist.init_process_group(
-        backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout
+        backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout, device_id=gpu
     )
     announce_departure(transport)
