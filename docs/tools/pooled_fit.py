@@ -47,7 +47,7 @@ def pooled(tables: Sequence[NDArray[Any]]) -> NDArray[Any]:
     """Return scikit-learn's unpenalised, standardised coefficients for the tables' last column."""
     rows = np.concatenate(tables)
     x = (rows[:, :-1] - rows[:, :-1].mean(0)) / rows[:, :-1].std(0)
-    return np.array(LogisticRegression(alpha=0, tol=1e-10, max_iter=10_000).fit(x, rows[:, -1]).coef_[0])
+    return np.array(LogisticRegression(C=np.inf, tol=1e-10, max_iter=10_000).fit(x, rows[:, -1]).coef_[0])
 
 
 def federated(

@@ -129,9 +129,8 @@ def test_workspaces_are_reused(built: Path) -> None:
 
 def any_floats() -> st.SearchStrategy[Floats]:
     """Few bits apart, so that ties and near ties come up; or any at all, NaN and infinities among them."""
-    few = st.sampled_from(
-        [0.0, -0.0, 1.0, -1.0, float(np.nextafter(np.float32(1), np.float32(2))), 1e-45, 3e38]
-    )
+    above_one = np.nextafter(np.float32(1), np.float32(2))
+    few = st.sampled_from(np.float32([0.0, -0.0, 1.0, -1.0, above_one, 1e-45, 3e38]).tolist())
     length = st.integers(0, 300)
     return st.one_of(
         length.flatmap(lambda n: arrays(np.float32, n, elements=few)),

@@ -2,15 +2,18 @@
 
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
 from functools import cache
 from hashlib import sha256
 from importlib.machinery import PathFinder
+from importlib.metadata import version
 from pathlib import Path
 
 SOURCES = Path(__file__).with_name("csrc")
+CONSTRAINTS = Path(__file__).parents[2] / "constraints.txt"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "hpc_fl" / "standin"
 FLAGS = ("-std=c++20", "-O1", "-DNDEBUG", "-shared", "-fPIC", "-fvisibility-inlines-hidden")
 
@@ -46,6 +49,9 @@ def device_library():
     torch = torch_folder()
     if sys.platform != "linux" or not shutil.which("g++"):
         raise UnavailableError("the stand-in needs Linux and g++")
+    pinned = re.search(r"^torch==(.+)$", CONSTRAINTS.read_text(), re.MULTILINE)[1]
+    if version("torch").partition("+")[0] != pinned:
+        raise UnavailableError(f"the stand-in needs torch {pinned}, and this is {version('torch')}")
 
     def build(folder):
         command = ["g++", *FLAGS, f"-I{torch}/include", SOURCES / "device.cpp", "-o", folder / "device.so"]
