@@ -366,7 +366,8 @@ def summed(backend, tensors):
 def test_the_stand_in_rejects_what_nccl_does_not_support(complaint, calls, monkeypatch):
     def rank(rank):
         torch.cuda.set_device(rank)
-        backend = dist.ProcessGroupNCCL(store, rank, 2, dist.ProcessGroupNCCL.Options())
+        gpu = torch.device("cuda", 0 if complaint == "same GPU" else rank)
+        backend = dist.ProcessGroupNCCL(store, rank, 2, dist.ProcessGroupNCCL.Options(), gpu)
         try:
             works = calls(backend, rank)
             while not all(work.is_completed() for work in works):

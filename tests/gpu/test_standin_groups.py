@@ -132,6 +132,15 @@ def test_a_party_mesh_binds_its_groups_to_the_ranks_gpu(monkeypatch):
         dist.destroy_process_group()
 
 
+def test_a_party_mesh_counts_the_local_ranks_by_their_nodes(monkeypatch):
+    store = dist.HashStore()
+    local_ranks = []
+    for rank, node in enumerate("abaab"):
+        monkeypatch.setenv("SLURMD_NODENAME", node)
+        local_ranks.append(mesh._local_rank(store, rank))
+    assert local_ranks == [0, 0, 1, 2, 1]
+
+
 def test_init_process_group_and_new_group_return_the_stand_in():
     timeout = timedelta(seconds=7)
     dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=0)

@@ -9,7 +9,7 @@ from typing import cast
 
 import torch
 from torch import distributed as dist
-from torch._C._distributed_c10d import HashStore, TCPStore
+from torch._C._distributed_c10d import HashStore, Store, TCPStore
 from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.comm import runtime
@@ -41,12 +41,11 @@ def party_mesh(
     # With gloo, offloading needs no GPU memory.
     backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
     if not dist.is_initialized():
-        _start(backend, device, timeout)
+        _start(backend, timeout, on_gpus=device == "cuda")
 
     # Group the ranks by node. GROUP_RANK tells apart torchrun's agents, which may share a host.
-    host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     hosts: list[object] = [None] * dist.get_world_size()
-    dist.all_gather_object(hosts, (host, os.environ.get("GROUP_RANK")))
+    dist.all_gather_object(hosts, (_host(), os.environ.get("GROUP_RANK")))
     nodes: dict[object, list[int]] = {}
     for rank, node in enumerate(hosts):
         nodes.setdefault(node, []).append(rank)
@@ -83,25 +82,37 @@ def _divide(nodes: list[list[int]], ranks_per_party: int | None) -> torch.Tensor
     return torch.tensor(ranks, device="cpu").view(-1, size).sort().values
 
 
-def _select_gpu(device: str, local_rank: int) -> torch.device | None:
+def _host() -> str:
+    return os.environ.get("SLURMD_NODENAME") or socket.gethostname()
+
+
+def _local_rank(store: Store, rank: int) -> int:
+    """Return the number of lower ranks on this rank's node. Every rank must call this."""
+    store.set(f"hpc_fl/host/{rank}", _host())
+    return sum(store.get(f"hpc_fl/host/{lower}").decode() == _host() for lower in range(rank))
+
+
+def _select_gpu(local_rank: int) -> torch.device:
     """Make this rank's GPU current and return it. NCCL would otherwise take one by the global rank."""
-    if device != "cuda":
-        return None
     gpu = torch.device("cuda", device_rank(local_rank) % torch.cuda.device_count())
     torch.cuda.set_device(gpu)
     return gpu
 
 
-def _start(backend: str, device: str, timeout: timedelta) -> None:
+def _start(backend: str, timeout: timedelta, *, on_gpus: bool) -> None:
     """Initialise torch.distributed on the launcher's ranks."""
     launch = sized_launch()
     if launch is None:
-        dist.init_process_group(
-            backend, store=HashStore(), rank=0, world_size=1, device_id=_select_gpu(device, 0)
-        )
+        gpu = _select_gpu(0) if on_gpus else None
+        dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1, device_id=gpu)
         return
     if launch.needs_torch:
-        dist.init_process_group(backend, timeout=timeout, device_id=_select_gpu(device, launch.rank))
+        local_rank = 0  # LOCAL_RANK overrides it.
+        if on_gpus and "LOCAL_RANK" not in os.environ:
+            meeting, rank, _ = next(dist.rendezvous("env://", timeout=timeout))
+            local_rank = _local_rank(meeting, rank)
+        gpu = _select_gpu(local_rank) if on_gpus else None
+        dist.init_process_group(backend, timeout=timeout, device_id=gpu)
         return
 
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
@@ -121,7 +132,7 @@ def _start(backend: str, device: str, timeout: timedelta) -> None:
     os.environ.setdefault(
         "GLOO_SOCKET_IFNAME", addresses.interface_of(addresses.address_towards(host) or host)
     )
-    gpu = _select_gpu(device, transport.local_rank)
+    gpu = _select_gpu(_local_rank(store, transport.rank)) if on_gpus else None
     dist.init_process_group(
         backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout, device_id=gpu
     )
