@@ -31,6 +31,7 @@ def start(nodes):
     runtime().null_mirror(1)
     torch.cuda.set_device(0)
     dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=len(ranks))
+    dist.group.WORLD.bound_device_id = None  # Subgroups would be splits, whose size a mirror cannot give.
     transport._MEMBERS[dist.group.WORLD] = transport.Members((ranks // PER_NODE)[:, 0].tolist(), "mirrored")
     torch.autograd.set_multithreading_enabled(False)  # One thread's clock then covers the step.
     torch.cat = _with_the_handshake(torch.cat)

@@ -3,6 +3,7 @@
 NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh DIR python -m null_cuda.step_cost [MODEL ...]
 """
 
+import atexit
 import gc
 import os
 import sys
@@ -157,6 +158,7 @@ def measure(model):
     """Print a model's table, and return whether each target holds."""
     trainings = {hook: Training(model, hook) for hook in HOOKS}
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as leaks.
     for _ in range(STEPS):
         for training in trainings.values():  # They take turns, so that other load hits all alike.
             training.trace_a_step()

@@ -1,6 +1,9 @@
 // The functions of CUDA's runtime and driver that torch and CuPy call.
 #pragma once
 
+#include <set>
+#include <utility>
+
 #include "state.h"
 
 // -- the runtime
@@ -255,8 +258,18 @@ OK(cudaEventCreate, cudaEvent_t* e) { return cudaEventCreateWithFlags(e, 0); }
 
 OK(cudaEventDestroy, cudaEvent_t) { DONE; }
 
+// A real host runs ahead of its GPU. torch omits the wait for a collective that has ended, and so would a replay of the
+// trace. The event that follows a mirrored collective therefore stays incomplete while the step is traced.
+static auto& ends_of_collectives = *new std::set<cudaEvent_t>;
+static std::mutex ends_mutex;
+
 OK(cudaEventRecord, cudaEvent_t e, cudaStream_t s) {
     if (device_of(e) != device_of(s)) return cudaErrorInvalidResourceHandle;
+    if (mirror && tracing) {
+        std::lock_guard lock(ends_mutex);
+        if (std::exchange(after_collective, false)) ends_of_collectives.insert(e);
+        else ends_of_collectives.erase(e);
+    }
     note("record", s, (uint64_t)e);
     DONE;
 }
@@ -270,6 +283,10 @@ OK(cudaStreamWaitEvent, cudaStream_t s, cudaEvent_t e, unsigned) {
 
 OK(cudaEventQuery, cudaEvent_t e) {
     if (gettid() == getpid()) note("query", nullptr, (uint64_t)e);
+    if (mirror && tracing) {
+        std::lock_guard lock(ends_mutex);
+        if (ends_of_collectives.count(e)) return cudaErrorNotReady;
+    }
     DONE;
 }
 

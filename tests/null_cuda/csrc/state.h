@@ -60,6 +60,7 @@ State& state() {
 }
 
 bool tracing = false, mirror = false;
+thread_local bool after_collective = false;  // whether this thread has recorded no event since it called NCCL
 int me = setting("OMPI_COMM_WORLD_RANK", setting("RANK", 0));
 int (*on_launch)(const char* name, const void* module, unsigned grid, unsigned block, void** arguments) = nullptr;
 std::atomic<uint64_t> handles{1};
@@ -88,6 +89,7 @@ double cpu() {
 
 void note(const char* kind, const void* stream = nullptr, uint64_t a = 0, uint64_t b = 0, const char* name = "") {
     if (!tracing) return;
+    after_collective |= !strncmp(kind, "nccl", 4);
     std::lock_guard<std::mutex> g(state().lock);
     state().log.push_back({cpu(), kind, (uint64_t)stream <= 1 ? 0 : (uint64_t)stream, a, b, name, device, gettid()});
 }
