@@ -11,6 +11,7 @@ import torch
 from torch import distributed as dist
 from torch._C._distributed_c10d import HashStore, Store, TCPStore
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.rendezvous import rendezvous
 
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import broadcast_bytes
@@ -109,7 +110,7 @@ def _start(backend: str, timeout: timedelta, *, on_gpus: bool) -> None:
     if launch.needs_torch:
         local_rank = 0  # LOCAL_RANK overrides it.
         if on_gpus and "LOCAL_RANK" not in os.environ:
-            meeting, rank, _ = next(dist.rendezvous("env://", timeout=timeout))
+            meeting, rank, _ = next(rendezvous("env://", timeout=timeout))
             local_rank = _local_rank(meeting, rank)
         gpu = _select_gpu(local_rank) if on_gpus else None
         dist.init_process_group(backend, timeout=timeout, device_id=gpu)

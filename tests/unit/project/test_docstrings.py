@@ -23,7 +23,7 @@ def problems(node):
         match statement:
             case ast.Expr(ast.Constant(str(text))):
                 is_opening = previous is None and isinstance(node, DEFINITIONS)
-                follows_name = isinstance(previous, ast.Assign | ast.AnnAssign)
+                follows_name = isinstance(previous, ast.Assign | ast.AnnAssign | ast.TypeAlias)
                 if not (is_opening or (follows_name and previous.end_lineno + 1 == statement.lineno)):
                     yield statement.lineno, "the docstring belongs to nothing"
                 for fault, pattern in REFLOWS.items():
