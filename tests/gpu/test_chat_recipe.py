@@ -10,8 +10,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.gpus(2), pytest.mark.standin]
 PORTABLE_KERNELS = """
 import sys, types
 sys.modules["bitsandbytes.backends.cuda.ops"] = types.ModuleType("ops")
+sys.modules["triton"] = None
 """
-"""The stand-in cannot run the CUDA kernels of bitsandbytes, which without them uses torch's operators."""
+"""The stand-in cannot run the GPU kernels of bitsandbytes and trl, which then use torch's operators."""
 
 
 @pytest.mark.usefixtures("mpi")
