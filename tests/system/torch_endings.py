@@ -185,7 +185,12 @@ def killed_beside_a_handler():
 
 def _spawned(rank, folder, fails):
     dist.init_process_group("gloo", f"file://{folder}/store-{fails}", rank=rank, world_size=2)
-    on_one_rank(fail if fails else list)()
+    try:
+        on_one_rank(fail if fails else list)()
+    except Exception:
+        if rank == 0:  # torch reports the rank that exits first, and then ends the other one.
+            threading.Event().wait(60)
+        raise
     assert runtime.start().size == 2
 
 
