@@ -29,8 +29,8 @@ from hpc_fl.training.executors.batched import (
     require_supported,
     step_bytes,
 )
-from hpc_fl.training.executors.graph import draws_random_numbers, first_rows
 from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.executors.trace import draws_random_numbers, first_rows
 
 WORTH_MEASURING: Final = 6.0
 """The projected seconds of training below which ``vmap``, whose set-up takes seconds, is not tried."""

@@ -31,7 +31,8 @@ from hpc_fl.training.executor import (
     starting_rows,
     step_count,
 )
-from hpc_fl.training.executors.graph import (
+from hpc_fl.training.executors.group import GroupBatches, Losses, RowGroup, SgdGroup, padded_width
+from hpc_fl.training.executors.trace import (
     CHECKED_SAMPLES,
     PartySteps,
     check_batchable,
@@ -39,7 +40,6 @@ from hpc_fl.training.executors.graph import (
     preserved_generators,
     require_stateless,
 )
-from hpc_fl.training.executors.group import GroupBatches, Losses, RowGroup, SgdGroup, padded_width
 from hpc_fl.training.objectives.losses import batch_loss
 from hpc_fl.training.seeding import Stream
 

@@ -17,8 +17,8 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import BatchPlan
 from hpc_fl.training.batching.upload import upload
 from hpc_fl.training.executor import LocalWork, StepHook
-from hpc_fl.training.executors.graph import PartySteps, flattened
 from hpc_fl.training.executors.loop import clip_rows_
+from hpc_fl.training.executors.trace import PartySteps, flattened
 from hpc_fl.training.optim import preserve_values
 
 KEEP_BYTES: Final = 8 << 20
