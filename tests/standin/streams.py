@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+import time
 import weakref
 
 import torch
@@ -15,9 +16,33 @@ _POOL = range(MAX_DEVICES, 5 * MAX_DEVICES)
 _ids = itertools.count(_POOL.stop)
 _device_of_stream = {stream: stream % MAX_DEVICES for stream in _POOL if stream % MAX_DEVICES < DEVICE_COUNT}
 _communicators = weakref.WeakKeyDictionary()
+_busy_until = {}
+"""The host time at which a queue gets past its last `torch.cuda._sleep`. Other work takes no time."""
+_CYCLES_PER_SECOND = 1e9
+
+
+def _reached_at(queue):
+    return max(_busy_until.get(queue, 0.0), time.perf_counter())
+
+
+def _is_idle(queue):
+    return _busy_until.get(queue, 0.0) <= time.perf_counter()
+
+
+def _order_after(queue, earlier):
+    library().order_after(queue, earlier)
+    if not _is_idle(earlier):
+        _busy_until[queue] = max(_reached_at(queue), _reached_at(earlier))
+
+
+def sleep(cycles):
+    queue = current_stream()._queue
+    _busy_until[queue] = _reached_at(queue) + cycles / _CYCLES_PER_SECOND
 
 
 def _complete(queue):
+    if not _is_idle(queue):
+        time.sleep(max(0.0, _reached_at(queue) - time.perf_counter()))
     if not library().complete(queue):
         raise RuntimeError("pinned memory was overwritten while a non-blocking upload was reading it")
 
@@ -52,18 +77,18 @@ class Stream:
         return 0, self.cuda_stream
 
     def query(self):
-        _complete(self._queue)
-        return True
+        """Count as no wait. A run's timers ask at each phase, and would otherwise hide every race."""
+        return _is_idle(self._queue)
 
     def synchronize(self):
         report("sync", "stream", self.device_index, blocking=True)
         _complete(self._queue)
 
     def wait_stream(self, stream):
-        library().order_after(self._queue, stream._queue)
+        _order_after(self._queue, stream._queue)
 
     def wait_event(self, event):
-        library().order_after(self._queue, event._queue)
+        _order_after(self._queue, event._queue)
 
     def record_event(self, event=None):
         event = event or Event()
@@ -78,12 +103,15 @@ class ExternalStream(Stream):
 
 
 class Event:
-    """An event without `elapsed_time`, because a time measured on the stand-in would mean nothing."""
+    """An event whose time is that of its recording, unless its stream is still in `torch.cuda._sleep`."""
 
     def __init__(self, enable_timing=False, blocking=False):
         self.device = None
+        self._has_timing = enable_timing
+        self._time = None
         self._queue = next(_ids)
         weakref.finalize(self, library().discard, self._queue)
+        weakref.finalize(self, _busy_until.pop, self._queue, None)
 
     def record(self, stream=None):
         stream = stream or current_stream()
@@ -92,13 +120,28 @@ class Event:
         self.device = stream.device
         library().discard(self._queue)
         library().order_after(self._queue, stream._queue)
+        self._time = _busy_until[self._queue] = _reached_at(stream._queue)
 
     def wait(self, stream=None):
         (stream or current_stream()).wait_event(self)
 
     def query(self):
-        _complete(self._queue)
+        if not _is_idle(self._queue):
+            return False
+        if not self._has_timing:  # See Stream.query.
+            _complete(self._queue)
         return True
+
+    def elapsed_time(self, end_event):
+        if not (self._has_timing and end_event._has_timing):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
+        if self.device is None or end_event.device is None:
+            raise ValueError("Both events must be recorded before calculating elapsed time.")
+        if not (self.query() and end_event.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
+        if self.device != end_event.device:
+            raise RuntimeError("CUDA error: invalid resource handle")
+        return 1000 * (end_event._time - self._time)
 
     def synchronize(self):
         if self.device is not None:

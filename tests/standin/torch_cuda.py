@@ -48,6 +48,7 @@ def patch_torch():
         default_stream=streams.default_stream,
         set_stream=streams.set_stream,
         synchronize=streams.synchronize,
+        _sleep=streams.sleep,
         # There is no caching allocator, so reserved memory equals allocated memory.
         memory_allocated=lambda device=None: usage(device).allocated,
         memory_reserved=lambda device=None: usage(device).allocated,
