@@ -5,7 +5,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from hpc_fl.errors import HpcFlError
 
@@ -85,14 +85,33 @@ def _read_events(path: Path) -> list[dict[str, Any]]:
     return events
 
 
+class Clock(Protocol):
+    """The source of the spans' times, on the scale of ``time.perf_counter``."""
+
+    def read(self, deliver: Callable[[float], None]) -> None:
+        """Pass the time of this point to ``deliver``, now or later. Readings are delivered in order."""
+
+    def poll(self) -> None:
+        """Deliver the readings whose times have become known."""
+
+
+class _HostClock:
+    def read(self, deliver: Callable[[float], None]) -> None:
+        deliver(time.perf_counter())
+
+    def poll(self) -> None:
+        pass
+
+
 class Span:
-    """A reusable, re-entrant context manager that accumulates the wall time of one phase."""
+    """A reusable, re-entrant context manager that accumulates the time of one phase."""
 
-    __slots__ = ("_depth", "_start", "_trace", "before_end", "name", "seconds")
+    __slots__ = ("_depth", "_start", "_trace", "before_end", "clock", "name", "seconds")
 
-    def __init__(self, name: str, trace: Trace | None) -> None:
+    def __init__(self, name: str, trace: Trace | None, clock: Clock) -> None:
         self.name = name
         self.seconds = 0.0
+        self.clock = clock
         self._trace = trace
         self._depth = 0
         self._start = 0.0
@@ -105,18 +124,25 @@ class Span:
 
     def __enter__(self) -> None:
         if self._depth == 0:
-            self._start = time.perf_counter()
+            self.clock.read(self._began_at)
         self._depth += 1
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         self._depth -= 1
         if self._depth == 0:
-            if self.before_end is not None:
+            # After a CUDA error, a wait would raise another one.
+            if self.before_end is not None and error_type is None:
                 self.before_end()
-            duration = time.perf_counter() - self._start
-            self.seconds += duration
-            if self._trace is not None:
-                self._trace.add(self.name, self._start, duration)
+            self.clock.read(self._ended_at)
+
+    def _began_at(self, start: float) -> None:
+        self._start = start
+
+    def _ended_at(self, end: float) -> None:
+        duration = end - self._start
+        self.seconds += duration
+        if self._trace is not None:
+            self._trace.add(self.name, self._start, duration)
 
 
 class Spans:
@@ -129,21 +155,32 @@ class Spans:
         trace: A timeline to which every span is added as well.
     """
 
-    __slots__ = ("_spans", "_trace")
+    __slots__ = ("_clock", "_spans", "_trace")
 
     def __init__(self, trace: Trace | None = None) -> None:
         self._trace = trace
-        self._spans = {name: Span(name, trace) for name in PHASES}
+        self._clock: Clock = _HostClock()
+        self._spans = {name: Span(name, trace, self._clock) for name in PHASES}
 
     def __call__(self, phase: str) -> Span:
         """Return the context manager of `phase`; names outside PHASES are allowed."""
         span = self._spans.get(phase)
         if span is None:
-            span = self._spans[phase] = Span(phase, self._trace)
+            span = self._spans[phase] = Span(phase, self._trace, self._clock)
         return span
 
+    def use_clock(self, clock: Clock) -> None:
+        """Time the spans by ``clock``, such as a ``GpuClock``. The old clock's pending spans are dropped."""
+        self._clock = clock
+        for span in self._spans.values():
+            span.clock = clock
+
     def end_with(self, wait: Callable[[], None]) -> None:
-        """Call ``wait`` before each of ``PHASES`` ends, so that its time can include work queued on GPUs."""
+        """Call ``wait`` before each of ``PHASES`` ends, and time the spans on the host.
+
+        A benchmark waits for the GPUs in this way, so that it can compare the phases with its own timers.
+        """
+        self.use_clock(_HostClock())
         for name in PHASES:
             self._spans[name].before_end = wait
 
@@ -162,8 +199,10 @@ class Spans:
         """Return the seconds per phase since the last call, and reset the timers.
 
         Every name in ``PHASES`` is present, in that order (0.0 if unused), so that ranks can reduce the
-        values as one vector. Other names follow. A span that is still open is counted when it ends.
+        values as one vector. Other names follow. A span that is still open is counted when it ends, and one
+        whose work is still queued on a GPU by the first call after that work. This never waits.
         """
+        self._clock.poll()
         seconds = {name: span.seconds for name, span in self._spans.items()}
         for span in self._spans.values():
             span.seconds = 0.0

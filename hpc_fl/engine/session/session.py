@@ -32,6 +32,7 @@ from hpc_fl.config.surprises import setting_warnings
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.own_files import ForeignFileError
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
+from hpc_fl.core.telemetry.gpu_clock import GpuClock
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.core.telemetry.run_warnings import begin_keeping
@@ -303,6 +304,7 @@ class Session:
             if notice:
                 self._recorder.emit(Notice(notice))
         if self._trace is not None:
+            self.context.spans.take()  # This adds the last spans that ended on a busy GPU.
             write_trace(self._trace, self._folder, transport)
         summary = self._summary(outcome)
         self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
@@ -323,6 +325,9 @@ class Session:
         resume: bool,
     ) -> None:
         """Open the run's files, build its rounds, and restore the state that it continues from."""
+        if gpus := [device for device in self.context.model.devices if device.type == "cuda"]:
+            self.context.spans.use_clock(GpuClock(gpus))
+
         context = self.context
         agreement = self._agreement
         recovery = self._recovery
