@@ -5,7 +5,8 @@ import os
 import socket
 import warnings
 from datetime import timedelta
-from typing import cast
+from itertools import count
+from typing import Any, Final, cast
 
 import torch
 from torch import distributed as dist
@@ -16,10 +17,17 @@ from torch.distributed.rendezvous import rendezvous
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.group.departure import PARTY_GROUPS, announce_departure
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.launchers import as_srun_tasks, device_rank, sized_launch
+from hpc_fl.comm.process_group import backends_of
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, serve_store
 from hpc_fl.errors import ConfigError
+
+_GPU_BACKEND: Final = "cpu:gloo,cuda:nccl"
+"""With gloo beside NCCL, offloading needs no GPU memory."""
+_comparisons: Final = count()
+"""Numbers this process's comparisons of GPUs, because a store keeps the keys of earlier ones."""
 
 
 def party_mesh(
@@ -29,6 +37,7 @@ def party_mesh(
 
     Unless torch.distributed is initialised, this starts it under mpirun, srun or torchrun, and selects each
     rank's GPU. A script needs no address or port. ``mesh["across"].get_local_rank()`` is the party's number.
+    If any ranks share a GPU, which NCCL refuses, the groups use gloo and rank 0 warns.
 
     Args:
         ranks_per_party: The size of a party, which may span nodes. None makes each node one party.
@@ -36,13 +45,23 @@ def party_mesh(
         timeout: The longest wait of a party for the slowest one at the end of a round.
 
     Raises:
-        ConfigError: If the ranks do not divide into parties of equal size.
+        ConfigError: If the ranks do not divide into parties of equal size, or if they share a GPU and
+            torch.distributed was initialised with NCCL alone.
     """
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
-    # With gloo, offloading needs no GPU memory.
-    backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
     if not dist.is_initialized():
-        _start(backend, timeout, on_gpus=device == "cuda")
+        sharing = _start(timeout, on_gpus=device == "cuda")
+    else:
+        sharing = _check_script_group() if device == "cuda" else []
+    backend = _GPU_BACKEND if device == "cuda" and not sharing else "gloo"
+    if sharing and dist.get_rank() == 0:
+        warnings.warn(
+            f"party_mesh: {format_ranks(sharing)} share one GPU, which NCCL refuses, so all ranks use gloo. "
+            "It copies through host memory, and crashes in DTensor.full_tensor() if a party has several "
+            "ranks. For NCCL, give each rank a GPU of its own.",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
     # Group the ranks by node. GROUP_RANK tells apart torchrun's agents, which may share a host.
     hosts: list[object] = [None] * dist.get_world_size()
@@ -100,21 +119,57 @@ def _select_gpu(local_rank: int) -> torch.device:
     return gpu
 
 
-def _start(backend: str, timeout: timedelta, *, on_gpus: bool) -> None:
-    """Initialise torch.distributed on the launcher's ranks."""
+def _ranks_sharing_a_gpu(store: Store, rank: int, size: int) -> list[int]:
+    """Return the ranks of the first GPU that is current on several, or none. Every rank must call this."""
+    # torchrun's store may outlive a restart.
+    prefix = f"hpc_fl/gpu/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{next(_comparisons)}"
+    uuid = torch.cuda.get_device_properties(torch.cuda.current_device()).uuid
+    store.set(f"{prefix}/{rank}", f"{_host()} {uuid}")
+    users: dict[bytes, list[int]] = {}
+    for user, gpu in enumerate(store.multi_get([f"{prefix}/{peer}" for peer in range(size)])):
+        users.setdefault(gpu, []).append(user)
+    return next((ranks for ranks in users.values() if len(ranks) > 1), [])
+
+
+def _check_script_group() -> list[int]:
+    """Return the ranks that share a GPU. Raise on every rank if the default group cannot connect them."""
+    world = dist.distributed_c10d._get_default_group()
+    sharing = _ranks_sharing_a_gpu(dist.distributed_c10d._get_default_store(), world.rank(), world.size())
+    if sharing and all("nccl" in backend.name().lower() for backend in backends_of(world).values()):
+        raise ConfigError(
+            f"party_mesh: {format_ranks(sharing)} share one GPU, but torch.distributed was started with "
+            "NCCL, which refuses that. Give each rank its own GPU with torch.cuda.set_device, or start "
+            'torch.distributed with the backend "gloo" (Trainer: ddp_backend="gloo", Lightning: '
+            'process_group_backend="gloo").'
+        )
+    return sharing
+
+
+def _init_group(gpu: torch.device | None, sharing: list[int], timeout: timedelta, **meeting: Any) -> None:
+    """Initialise torch.distributed. Without the store, rank and size in ``meeting``, it reads env://."""
+    if gpu is None or sharing:
+        dist.init_process_group("gloo", timeout=timeout, **meeting)
+    else:  # With a device, NCCL connects at once.
+        dist.init_process_group(_GPU_BACKEND, timeout=timeout, device_id=gpu, **meeting)
+
+
+def _start(timeout: timedelta, *, on_gpus: bool) -> list[int]:
+    """Initialise torch.distributed on the launcher's ranks. Return the ranks that share a GPU, if any."""
     launch = sized_launch()
+    gpu = None
+    sharing: list[int] = []
     if launch is None:
         gpu = _select_gpu(0) if on_gpus else None
-        dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1, device_id=gpu)
-        return
+        _init_group(gpu, sharing, timeout, store=HashStore(), rank=0, world_size=1)
+        return sharing
     if launch.needs_torch:
-        local_rank = 0  # LOCAL_RANK overrides it.
-        if on_gpus and "LOCAL_RANK" not in os.environ:
-            meeting, rank, _ = next(rendezvous("env://", timeout=timeout))
-            local_rank = _local_rank(meeting, rank)
-        gpu = _select_gpu(local_rank) if on_gpus else None
-        dist.init_process_group(backend, timeout=timeout, device_id=gpu)
-        return
+        if on_gpus:
+            meeting, rank, size = next(rendezvous("env://", timeout=timeout))
+            # LOCAL_RANK overrides the local rank.
+            gpu = _select_gpu(0 if "LOCAL_RANK" in os.environ else _local_rank(meeting, rank))
+            sharing = _ranks_sharing_a_gpu(meeting, rank, size)
+        _init_group(gpu, sharing, timeout)
+        return sharing
 
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
     transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
@@ -133,8 +188,9 @@ def _start(backend: str, timeout: timedelta, *, on_gpus: bool) -> None:
     os.environ.setdefault(
         "GLOO_SOCKET_IFNAME", addresses.interface_of(addresses.address_towards(host) or host)
     )
-    gpu = _select_gpu(_local_rank(store, transport.rank)) if on_gpus else None
-    dist.init_process_group(
-        backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout, device_id=gpu
-    )
+    if on_gpus:
+        gpu = _select_gpu(_local_rank(store, transport.rank))
+        sharing = _ranks_sharing_a_gpu(store, transport.rank, transport.size)
+    _init_group(gpu, sharing, timeout, store=store, rank=transport.rank, world_size=transport.size)
     announce_departure(transport)
+    return sharing
