@@ -1,12 +1,13 @@
 """``hpc-fl bench kernels``: compression kernels compared with memory bandwidth and with plain torch code.
 
 On a CPU the baseline is ``torch.add(g, r, out=y)``, which moves 12 bytes per element, or its in-place form.
-On a GPU it is the time that a device copy needs for the operation's minimum traffic. The kernels work in
-place. Every supported instruction set is measured, and all timings of a table are interleaved.
+On a GPU it is the time that a device copy needs for the operation's minimum traffic, and times exclude the
+launches. The kernels work in place. Every supported instruction set is measured, and all timings of a table
+are interleaved.
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -44,7 +45,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
     for n, kind in track({f"{kind} data, n = {n}": (n, kind) for n in sizes for kind in kinds}):
         with_peers = peers and (gpu or kind not in cases.TIES)
-        yield _compare_with_stream(machine, kind, n, times, with_peers, only)
+        yield _compare(Update(machine, kind, n), times, with_peers, only)
     if not (gpu or only):
         more = {
             "short buffers": partial(_small, machine),
@@ -54,19 +55,29 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             yield measure()
 
 
-def _compare_with_stream(
-    machine: KernelTarget, kind: str, n: int, times: int, peers: bool, only: str
-) -> list[Record]:
-    """Time the operations whose name contains ``only`` against the memory-bandwidth baseline."""
-    update = Update(machine, kind, n)
-    gpu = machine.name == "cuda"
-    streams = machine.streams(update.g, update.e, update.out)
+def _compare(update: Update, times: int, peers: bool, only: str) -> list[Record]:
+    """Time the operations whose name contains ``only`` against their baselines."""
     operations = [
         (isa, operation)
-        for isa, backend in machine.backends.items()
+        for isa, backend in update.machine.backends.items()
         for operation in cases.operations(update, backend)
         if only in operation.name
     ]
+    records = compare_with_stream(update, operations, times)
+    if peers:
+        chosen = [operation for operation in _best(update) if only in operation.name]
+        records += compare_with_torch(update, chosen, times)
+    return records
+
+
+def compare_with_stream(
+    update: Update, operations: Sequence[tuple[str, Operation]], times: int
+) -> list[Record]:
+    """Time operations, each given with its instruction set, against the memory-bandwidth baseline."""
+    machine = update.machine
+    n = update.n
+    gpu = machine.name == "cuda"
+    streams = machine.streams(update.g, update.e, update.out)
     works = [work for work, _ in streams.values()] + [operation.ours for _, operation in operations]
     seconds = interleave(*map(update.timed, works), times=times)
     for backend in machine.backends.values():
@@ -74,7 +85,7 @@ def _compare_with_stream(
 
     # The first timings are those of the streams, which are plain passes that measure the memory's bandwidth.
     bases = dict(zip(streams, seconds, strict=False))
-    data = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind
+    data = _data_name(update)
     records = []
     for (isa, operation), took in zip(operations, seconds[len(streams) :], strict=True):
         name = next(iter(streams)) if gpu else operation.stream_name
@@ -99,7 +110,13 @@ def _compare_with_stream(
         title = f"{cases.IN_PLACE}, {data}"
         stream = bases[cases.STREAM]
         records.append(Record.of(title, bases[cases.IN_PLACE], cases.STREAM, stream, None, **_size(n)))
-    return records + (_compare_with_torch(update, data, times, only) if peers else [])
+    return records
+
+
+def _data_name(update: Update) -> str:
+    if update.machine.name == "cuda":
+        return f"{update.kind}, 2^{update.n.bit_length() - 1}"
+    return update.kind
 
 
 def _best(update: Update) -> list[Operation]:
@@ -107,14 +124,14 @@ def _best(update: Update) -> list[Operation]:
     return cases.operations(update, next(iter(update.machine.backends.values())))
 
 
-def _compare_with_torch(update: Update, data: str, times: int, only: str) -> list[Record]:
+def compare_with_torch(update: Update, operations: Sequence[Operation], times: int) -> list[Record]:
     """Time the operations against their plain torch implementations."""
     records = []
-    for operation in _best(update):
-        if only in operation.name and operation.peer is not None and operation.speedup is not None:
+    for operation in operations:
+        if operation.peer is not None and operation.speedup is not None:
             pair = update.timed(operation.ours), update.timed(operation.peer)
             ours, peer = interleave(*pair, times=max(3, times // 3))
-            title = f"{operation.name}, {data}"
+            title = f"{operation.name}, {_data_name(update)}"
             target = 1 / operation.speedup
             records.append(Record.of(title, ours, operation.peer_name, peer, target, **_size(update.n)))
     return records

@@ -1,10 +1,11 @@
 """The operations of ``hpc-fl bench kernels``, and the CPU or GPU on which they are timed.
 
-All operations except unpacking include error feedback: they add the residual and write the new one.
+All operations that encode include error feedback: they add the residual and write the new one.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from importlib import import_module
 from typing import Any, Final
 
@@ -30,6 +31,10 @@ STREAM: Final = "torch.add"
 IN_PLACE: Final = "torch.add in place"
 """The baseline for a CPU's memory bandwidth, which reads update and residual once and writes their sum."""
 _KEY: Final = 0x5DEECE66D
+_BF16_ONE: Final = 0x3F80
+_BUSY_CYCLES: Final = 2_000_000
+"""About a millisecond of a GPU's clock, which is longer than the host needs to launch an operation."""
+_DECODING_TARGET: Final = 0.6
 
 
 class KernelTarget:
@@ -50,6 +55,18 @@ class KernelTarget:
     def tensor(self, array: Any) -> torch.Tensor:
         """Return a tensor that shares the array's memory."""
         return torch.from_numpy(array)
+
+    def zeros(self, n: int) -> Any:
+        """Return ``n`` float32 zeros in the device's memory."""
+        return self.array(np.zeros(n, np.float32))
+
+    def draw(self, kind: str, n: int, seed: int) -> Any:
+        """Return ``n`` float32 values of a distribution, in the device's memory."""
+        return self.array(_DATA[kind](n, np.random.default_rng(seed)))
+
+    def random_bytes(self, *shape: int) -> Any:
+        """Return uniformly random bytes in the device's memory."""
+        return self.array(np.random.default_rng(0).integers(0, 256, shape, dtype=np.uint8))
 
     def seconds(self, work: Work) -> float:
         """Call ``work`` and return the seconds until the device has finished it."""
@@ -84,17 +101,38 @@ class GpuMachine(KernelTarget):
     def tensor(self, array: Any) -> torch.Tensor:
         return torch.utils.dlpack.from_dlpack(array)
 
+    def zeros(self, n: int) -> Any:
+        return self._cupy.zeros(n, np.float32)
+
+    def draw(self, kind: str, n: int, seed: int) -> Any:
+        if kind == "equal":
+            return self._cupy.full(n, _TIE, np.float32)
+        if kind == "crowded":
+            return super().draw(kind, n, seed)
+        generator = torch.Generator("cuda").manual_seed(seed)
+        values = torch.randn(n, device="cuda", generator=generator)
+        if kind == "heavy":
+            # Student's t with two degrees of freedom is a normal over the root of an exponential.
+            values /= torch.empty_like(values).exponential_(generator=generator).sqrt_()
+        return self._cupy.from_dlpack(values)
+
+    def random_bytes(self, *shape: int) -> Any:
+        return self._cupy.from_dlpack(torch.randint(256, shape, dtype=torch.uint8, device="cuda"))
+
     def seconds(self, work: Work) -> float:
-        begin = self._cupy.cuda.Event()
-        end = self._cupy.cuda.Event()
+        """Return the device's time for ``work``. The GPU is kept busy while the host launches."""
+        begin = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        end = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        torch.cuda._sleep(_BUSY_CYCLES)  # type: ignore[no-untyped-call]
         begin.record()
         work()
         end.record()
         end.synchronize()
-        return float(self._cupy.cuda.get_elapsed_time(begin, end)) * 1e-3
+        return float(begin.elapsed_time(end)) * 1e-3
 
     def streams(self, g: Any, e: Any, out: Any) -> dict[str, tuple[Work, int]]:
-        return {"device copy": (lambda: self._cupy.copyto(out, g), 8 * int(g.size))}
+        source, target = self.tensor(g), self.tensor(out)
+        return {"device copy": (lambda: target.copy_(source), 8 * int(g.size))}
 
     def pack_signs(self, c: torch.Tensor) -> Any:
         return self._cupy.packbits(self._cupy.signbit(self._cupy.from_dlpack(c)), bitorder="little")
@@ -108,12 +146,13 @@ def machine_of(device: str, threads: int) -> KernelTarget:
 
 
 TIES: Final = ("equal", "crowded")
+_TIE: Final = 0.75
 _DATA: Final[dict[str, Callable[[int, np.random.Generator], Floats]]] = {
     "gaussian": lambda n, random: random.standard_normal(n, dtype=np.float32),
     # Student's t with two degrees of freedom has infinite variance.
     "heavy": lambda n, random: random.standard_t(2, n).astype(np.float32),
     # All of one magnitude: every element is a tie.
-    "equal": lambda n, _: np.full(n, 0.75, np.float32),
+    "equal": lambda n, _: np.full(n, _TIE, np.float32),
     # Almost all within one part in 2^20 of each other, and the largest all at the end.
     "crowded": lambda n, _: (1 + np.arange(n) / n * 2.0**-20).astype(np.float32),
 }
@@ -126,12 +165,12 @@ class Update:
         self.machine = machine
         self.kind = kind
         self.n = n
-        first, second, third = (_DATA[kind](n, np.random.default_rng(seed)) for seed in (1, 2, 3))
-        self._pristine = machine.array(first)
-        self.g = machine.array(np.zeros(n, np.float32))
-        self.e = machine.array(second * np.float32(0.5))
-        self.out = machine.array(np.zeros(n, np.float32))
-        self.another = machine.array(third)
+        self._pristine = machine.draw(kind, n, seed=1)
+        self.e = machine.draw(kind, n, seed=2)
+        machine.tensor(self.e).mul_(0.5)
+        self.another = machine.draw(kind, n, seed=3)
+        self.g = machine.zeros(n)
+        self.out = machine.zeros(n)
 
     def timed(self, work: Work) -> Callable[[], float]:
         """Return a function that restores the update, which kernels overwrite, and then times ``work``."""
@@ -241,7 +280,7 @@ def unpack(update: Update, backend: Backend) -> Operation:
     n = update.n
     bounds = m.array(np.array([0, n], np.int64))
     scales = m.array(np.full(1, 0.4, np.float32))
-    bits = m.array(np.random.default_rng(0).integers(0, 256, ceil_div(n, 8), dtype=np.uint8))
+    bits = m.random_bytes(ceil_div(n, 8))
 
     def add() -> None:
         backend.add_signs(bits, bounds, scales, 0.25, update.out)
@@ -282,7 +321,75 @@ def nearest(update: Update, backend: Backend, width: int, *, adaptive: bool = Fa
     else:
         target = 1.3
     name = "rotated 1-bit" if width == 1 else f"{'adaptive' if adaptive else 'nearest'}, {width} bits"
-    return Operation(name, floor, encode, stream_target=target)
+    if m.name == "cuda" and width == 4 and not adaptive:  # This is the codec ``fourbit``.
+        whole = update.n // 64 * 64
+        g_blocks, e_blocks = (m.tensor(x)[:whole].view(-1, 64) for x in (g, update.e))
+        return Operation(
+            name=name,
+            floor=floor,
+            ours=encode,
+            peer=lambda: _compiled_four_bits()(g_blocks, e_blocks),
+            peer_name="torch.compile",
+            roofline_target=0.85,
+            speedup=1.0,
+        )
+    return Operation(name, floor, encode, stream_target=target, roofline_target=0.8 if width == 1 else None)
+
+
+def _four_bits(g: torch.Tensor, e: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Round each row of ``g + e`` to 4 bits in plain torch, and overwrite ``g`` with the residual."""
+    corrected = g + e
+    scales = (corrected.abs().amax(1, keepdim=True) / 7).bfloat16()
+    levels = (corrected / scales.float()).round().clamp(-7, 7)
+    g.copy_(corrected - levels * scales.float())
+    pairs = (levels + 8).to(torch.uint8).view(len(g), -1, 2)  # (blocks, bytes of a block, codes of a byte)
+    return pairs[..., 0] | pairs[..., 1] << 4, scales
+
+
+@cache
+def _compiled_four_bits() -> Callable[[torch.Tensor, torch.Tensor], object]:
+    return torch.compile(_four_bits, dynamic=False)
+
+
+def _payloads(update: Update, count: int, width: int) -> tuple[Any, Any, float]:
+    """Return the codes and scales of random payloads, one in each row, and their bytes per element."""
+    blocks, nbytes = nearest_sizes(update.n, width)
+    codes = update.machine.random_bytes(count, nbytes)
+    scales = update.machine.array(np.full((count, blocks), _BF16_ONE, np.uint16))
+    return codes, scales, count * (nbytes + 2 * blocks) / update.n
+
+
+def sum_payloads(update: Update, backend: Backend, width: int) -> Operation:
+    """Build the decoding and summing of 8 payloads of ``fourbit`` (``width`` 4) or rotated 1-bit (1)."""
+    codes, scales, payload_bytes = _payloads(update, 8, width)
+
+    def add() -> None:
+        backend.sum_rounded(codes, scales, None, width, 1.0, None, 0.0, update.out, 0)
+
+    name = f"sum of 8 payloads, {width}-bit"
+    return Operation(name, 4 + payload_bytes, add, roofline_target=_DECODING_TARGET)
+
+
+def gossip_encode(update: Update, backend: Backend) -> Operation:
+    """Build the encoding of a model's change for gossip's estimate of the mean model."""
+    bits, scales, payload_bytes = _payloads(update, 1, 1)
+    flips = update.machine.random_bytes(32)  # the random signs of a rotation of 256 elements
+
+    def encode() -> None:
+        backend.encode_rotated(update.g, flips, update.out, bits[0], scales[0])
+
+    return Operation("gossip, encode", 12 + payload_bytes, encode, roofline_target=_DECODING_TARGET)
+
+
+def gossip_add(update: Update, backend: Backend) -> Operation:
+    """Build the addition of two encoded changes to gossip's estimate."""
+    bits, scales, payload_bytes = _payloads(update, 2, 1)
+    flips = update.machine.random_bytes(32)
+
+    def add() -> None:
+        backend.add_rotated(bits, scales, flips, update.out)
+
+    return Operation("gossip, add 2 payloads", 8 + payload_bytes, add, roofline_target=_DECODING_TARGET)
 
 
 def chunks(update: Update, backend: Backend) -> Operation:
@@ -331,4 +438,7 @@ def operations(update: Update, backend: Backend) -> list[Operation]:
     hinted = [top_k(update, backend, 0.001, speculative=True)] if gpu else []
     rounded = [nearest(update, backend, width) for width in (8, 4, 2, 1)]
     rounded += [nearest(update, backend, width, adaptive=True) for width in (8, 4)]
+    if gpu:
+        rounded += [sum_payloads(update, backend, width) for width in (4, 1)]
+        rounded += [gossip_encode(update, backend), gossip_add(update, backend)]
     return [*top, *hinted, *(make(update, backend) for make in (sign, unpack, quantize, chunks)), *rounded]
