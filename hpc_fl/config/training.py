@@ -353,11 +353,12 @@ class Training(Section):
     that are all 0 or 1 need a named loss. ``cross_entropy`` also takes any soft labels, and ``hinge`` gives a
     support vector machine. You may also name your own function.
     """
-    executor: Literal["auto", "loop", "vmap", "hogwild"] = "auto"
+    executor: Literal["auto", "loop", "graphs", "vmap", "hogwild"] = "auto"
     """How a rank trains its parties.
 
     ``loop`` trains one party at a time, ``vmap`` many at once, and ``hogwild`` one with lock-free threads.
-    ``auto`` measures ``loop`` and ``vmap`` once.
+    ``graphs`` replays the loop's steps as CUDA graphs, for several parties at once. ``auto`` takes ``graphs``
+    where it can, and measures that or ``loop`` against ``vmap`` once.
     """
     dtype: Literal["float32", "bfloat16", "float16"] | None = None
     """Convert the model to this dtype, as ``module.bfloat16()`` does.

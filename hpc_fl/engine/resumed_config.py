@@ -31,7 +31,9 @@ _ONCE_FIXED_DATA: Final = {"decimal": ".", "features": ["*"], "prepare": "none",
 """What the migrations store for keys of ``data`` that early releases lacked."""
 
 
-def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
+def config_for_resume(
+    folder: RunDir, config: Config, given: Sequence[str] = (), *, own_callbacks: bool = False
+) -> Config:
     """Return the configuration with which to resume the run in ``folder``.
 
     Unset keys and automatic choices, such as the executor or the codec, keep their stored values, so that the
@@ -41,6 +43,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         folder: The run folder. If it holds no run, ``config`` is returned unchanged.
         config: The requested configuration.
         given: The objects ("model", "data") that are passed from Python this time.
+        own_callbacks: Whether the user passes callbacks this time, beside which ``auto`` replays no graphs.
 
     Raises:
         ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
@@ -70,6 +73,10 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
     if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
         stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
+    if config.training.executor == "auto" and own_callbacks and stored["training"]["executor"] == "graphs":
+        stored["training"]["executor"] = "loop"
+    if config.training.executor == "graphs" and stored["training"]["executor"] == "loop":
+        stored["training"]["executor"] = "graphs"  # Both give the same results.
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]

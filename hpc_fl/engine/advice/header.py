@@ -32,7 +32,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "codec": describe_codec(context.algorithm),
         **({} if config.exchange.secure is None else {"aggregation": "secure"}),
         **_describe_split(context),
-        "executor": f"{choice.name} ({choice.reason})",
+        "executor": f"{choice.name} ({'; '.join(filter(None, (choice.reason, choice.remark)))})",
         **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
         "transport": context.transport.name,
         "device": ", ".join(map(str, context.model.devices)),
@@ -43,10 +43,11 @@ def describe_run(context: RunContext) -> dict[str, str]:
 def header_of(context: RunContext, description: Mapping[str, str]) -> dict[str, str]:
     """Shorten a run's ``description`` to what its user can act on. The report and the log have all of it."""
     threads = torch.get_num_threads()
+    choice = context.executor_choice
     header = {
         **description,
         "codec": describe_codec(context.algorithm, brief=True),
-        "executor": context.executor_choice.name,
+        "executor": f"{choice.name} ({choice.remark})" if choice.remark else choice.name,
         "device": f"{description['device']}, {threads} thread{'' if threads == 1 else 's'}",
     }
     hidden = {"placement", "threads"}

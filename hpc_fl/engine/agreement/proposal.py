@@ -49,6 +49,7 @@ class Application:
         held: Keeps the run folder locked until it is closed.
         job: See :func:`hpc_fl.checkpoint.lock.locked`.
         resolved: The configuration of an earlier generation, which is used in place of the stored one.
+        own_callbacks: Whether the user has given this rank a callback.
     """
 
     config: Config
@@ -59,6 +60,7 @@ class Application:
     held: ExitStack | None
     job: tuple[str, int] | None = None
     resolved: Config | None = None
+    own_callbacks: bool = False
 
     @property
     def name(self) -> str:
@@ -77,7 +79,7 @@ class Application:
         if self.resume and self.resolved is None:
             if any_data and folder.config.exists():
                 chosen = chosen.model_copy(update={"data": folder.kept_config().data})
-            chosen = config_for_resume(folder, chosen, self.given)
+            chosen = config_for_resume(folder, chosen, self.given, own_callbacks=self.own_callbacks)
         trees = (config.model_dump(mode="json") for config in (chosen, self.config))
         return folder, Proposal(str(folder.path.absolute()), *trees)
 

@@ -81,7 +81,8 @@ def with_training(
     values = {
         "training.speeds": speeds,
         "training.dp.multiplier": multiplier,
-        "training.executor": executor.name,
+        # A run under `graphs` keeps that name where it resumes in the loop.
+        "training.executor": executor.name if config.training.executor == "auto" else None,
         "comm.threads": executor.threads,
     }
     return _with_values(config, {key: value for key, value in values.items() if value is not None})

@@ -134,8 +134,10 @@ class Session:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, supplied in objects.items() if supplied is not None)
-        application = Application(config, transport, run_dir, resume, given, held)
         self._callbacks = tuple(callbacks)
+        application = Application(
+            config, transport, run_dir, resume, given, held, own_callbacks=bool(self._callbacks)
+        )
         self._frozen = set() if frozen is None else frozen
         self._on_regroup = None
         if elastic is not None:

@@ -29,6 +29,7 @@ from hpc_fl.training.executors.batched import (
     require_supported,
     step_bytes,
 )
+from hpc_fl.training.executors.graphs import GraphExecutor, GraphPlan
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.executors.trace import draws_random_numbers, first_rows
 
@@ -52,6 +53,7 @@ _ONE_THREAD_TOLERANCE: Final = 1.03
 _MOST_ACTIVATIONS: Final = 4 << 20
 """The bytes of a step's activations beyond which a CPU is bound by arithmetic, so that vmap is not tried."""
 
+BOUND_BY_PYTHON: Final = "in the loop, the GPU would wait for Python"
 _TOO_LARGE: Final = "two models of this size do not fit a group: vmap would train one at a time"
 _OTHER_MASKS: Final = (
     "the model draws random numbers, on a GPU or between your own hooks: training.executor: vmap batches "
@@ -62,17 +64,27 @@ _LARGE_MODEL: Final = 1_000_000
 """The parameters from which the loop's trial is announced. A smaller model's only slow trial is vmap's."""
 _ANNOUNCEMENT: Final = "measuring the fastest way to train here, once: seconds, or minutes for a large model"
 
-_CACHE_VERSION: Final = 7
+_CACHE_VERSION: Final = 8
 """Increase this when the decision rule changes, to invalidate cached choices."""
 
 
 @dataclass(frozen=True)
 class ExecutorChoice:
-    """The chosen executor, a one-line reason for the log, and ``threads`` = 1 if one thread is enough."""
+    """The executor that trains.
+
+    Attributes:
+        name: Its name.
+        reason: Why it was chosen, in one line for the log.
+        threads: 1 if one thread is enough.
+        remark: What the header says beside the name.
+        graphs: The plan of the executor ``graphs``.
+    """
 
     name: str
     reason: str
     threads: int | None = None
+    remark: str = ""
+    graphs: GraphPlan | None = None
 
 
 def measure_fastest_executor(
@@ -86,6 +98,7 @@ def measure_fastest_executor(
     sparing: bool = False,
     progress: bool = False,
     own_hooks: bool = False,
+    graphs: GraphPlan | None = None,
 ) -> ExecutorChoice:
     """Return the faster executor for this run. Every rank must call this and gets the same choice.
 
@@ -102,15 +115,19 @@ def measure_fastest_executor(
         sparing: Also test whether one thread per rank is enough.
         progress: Print a message before a measurement that takes seconds.
         own_hooks: Whether the user's code runs among the local steps, where its draws shift the loop's masks.
+        graphs: With this plan, the executor ``graphs`` stands in for the loop. All ranks have one, or none.
     """
     transport = declare(transport, SPEED)
     other_masks = bool(max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks))))
-    cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing, other_masks))
+    if graphs is not None and (other_masks or max_over_ranks(transport, float(_excludes_vmap(model, work)))):
+        return ExecutorChoice(GraphExecutor.name, BOUND_BY_PYTHON)
+    run = (cohort, rounds, transport.size, sparing, other_masks, graphs is not None)
+    cache_key = _cache_key(model, store, work, run)
     cache = CachedMeasurement(transport, "executor", cache_key)
-    # A cached choice of the loop always holds. One of vmap holds only if vmap still accepts the model.
+    # A cached choice of vmap holds only if vmap still accepts the model.
     cached = cache.known
     if cached is not None and (
-        cached["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
+        cached["name"] != VmapExecutor.name or _vmap_works(model, store, work, transport)
     ):
         reason = f"{cached['reason']}; measured earlier, kept in {cache.path}"
         return ExecutorChoice(**cached | {"reason": reason})
@@ -118,8 +135,10 @@ def measure_fastest_executor(
     announces = progress and transport.rank == 0
     threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
     with _copy_of(model) as (timed, received):
-        choice = _measure(timed, received, store, work, threads, cohort, rounds, other_masks, announces)
-    cache.keep(asdict(choice))
+        choice = _measure(
+            timed, received, store, work, threads, cohort, rounds, other_masks, announces, graphs
+        )
+    cache.keep({"name": choice.name, "reason": choice.reason, "threads": choice.threads})
     return choice
 
 
@@ -172,6 +191,19 @@ def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hoo
     return True  # The trial pass has failed, so the model may draw.
 
 
+def _excludes_vmap(model: FlatModel, work: LocalWork) -> bool:
+    """Return whether it is clear, without calling the model, that vmap is not worth a trial."""
+    try:
+        require_supported(model, work)
+    except ModelError:
+        return True
+    return _is_recurrent(model)
+
+
+def _is_recurrent(model: FlatModel) -> bool:
+    return any(isinstance(layer, torch.nn.RNNBase) for layer in model.module.modules())
+
+
 def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> VmapExecutor:
     """Build the vmap executor, or raise ModelError if it cannot be used or is not worth a trial."""
     require_supported(model, work)
@@ -184,7 +216,7 @@ def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> Vma
     # The peak includes the float32 gradients, 4 n bytes. The rest are activations.
     if model.device.type == "cpu" and peak_bytes - 4 * model.n > _MOST_ACTIVATIONS:
         raise ModelError("a step of this model is bound by arithmetic on a CPU: nothing to gain from vmap")
-    if any(isinstance(layer, torch.nn.RNNBase) for layer in model.module.modules()):
+    if _is_recurrent(model):
         raise ModelError("vmap cannot batch torch's fused recurrent layers")
     return VmapExecutor(model, store, work)
 
@@ -225,6 +257,7 @@ def _measure(
     rounds: int,
     other_masks: bool,
     announces: bool,
+    graphs: GraphPlan | None,
 ) -> ExecutorChoice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     is_large = model.n >= _LARGE_MODEL
@@ -236,15 +269,18 @@ def _measure(
     steps = rounds * cohort * steps_per_party
 
     # Project the whole run's seconds from the time of one step, which is _time_executor's second result.
-    loop = LoopExecutor(model, store, short_work, LocalBuffers(model))
-    loop_seconds, loop_threads = threads.fewest(
-        lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
-    )
+    if graphs is None:
+        loop = LoopExecutor(model, store, short_work, LocalBuffers(model))
+        timed = parties[:_TRIAL_PARTIES]
+    else:
+        loop = GraphExecutor(model, store, short_work, LocalBuffers(model), graphs)
+        timed = parties[: _TRIAL_PARTIES * graphs.lanes]
+    loop_seconds, loop_threads = threads.fewest(lambda: steps * _time_executor(loop, timed, received)[1])
     if other_masks:
-        return ExecutorChoice("loop", _OTHER_MASKS, loop_threads)
+        return ExecutorChoice(loop.name, _OTHER_MASKS, loop_threads)
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
-        return ExecutorChoice("loop", reason, loop_threads)
+        return ExecutorChoice(loop.name, reason, loop_threads)
 
     if announces and not is_large:
         print_and_log(__name__, logging.INFO, _ANNOUNCEMENT)
@@ -260,15 +296,15 @@ def _measure(
     except RuntimeError as error:  # A group may not fit into memory, or the model may fix its batch size.
         problem = f"the trial of vmap failed: {error}".splitlines()[0]
     if not math.isfinite(max_over_ranks(threads.transport, preparation)):
-        return ExecutorChoice("loop", problem, loop_threads)
+        return ExecutorChoice(loop.name, problem, loop_threads)
 
     vmap_seconds, vmap_threads = threads.fewest(
         lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
     )
-    reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
+    reason = f"local training would take {loop_seconds:.3g} s by {loop.name}, {vmap_seconds:.3g} s by vmap"
     if vmap_seconds < _MARGIN * loop_seconds:
         return ExecutorChoice("vmap", reason, vmap_threads)
-    return ExecutorChoice("loop", reason, loop_threads)
+    return ExecutorChoice(loop.name, reason, loop_threads)
 
 
 def _with_steps(work: LocalWork, steps: int) -> LocalWork:
