@@ -63,6 +63,29 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "flwr": (None, "Flower's environment (default: that of scripts/install_baseline.sh)."),
         "pfl": (None, "The environment of pfl-research (default: likewise)."),
     }),
+    "gpu": Benchmark(
+        "Kernels, large jobs and simulations on one GPU, against hand-written code and pfl-research.",
+        12, "size=tiny models=gpt2 tasks=cifar,gossip rounds=3 steps=2 processes=1", {
+        "case": ("kernels,jobs,simulate", "Cases to measure."),
+        "size": ("full", "full needs a GPU with about 120 GB. tiny also runs on a CPU, to try the program."),
+        "kernels": (
+            "fourbit,onebit,topk,sum4,sum1,gossip_encode,gossip_add,torch.topk,torch.compile",
+            "kernels: seven operations against a device copy, and two against torch.",
+        ),
+        "n": ("", "kernels: the number of values (default: 2^27)."),
+        "models": ("gpt2,llama1b,lora7b", "jobs: GPT-2; a Llama under DiLoCo; LoRA with 4 parties."),
+        "runs": ("", "jobs: loop (hand-written), dense, fourbit (default: loop and those with a target)."),
+        "ranks": ("2", "jobs: MPI ranks, which share the GPU."),
+        "steps": ("20", "jobs: local steps of a round, for all models or for each."),
+        "tasks": ("cifar,femnist,resnet,lstm,bert,untuned,gossip", "simulate: the simulations."),
+        "executors": ("auto,loop", "simulate: values of training.executor. The first has the targets."),
+        "peers": ("graphs10,pfl", "simulate: hand-written CUDA graphs; pfl-research, if it can be imported."),
+        "processes": ("1,3,5", "simulate: the numbers of pfl-research's processes."),
+        "rounds": ("", "Rounds of each run, at least 3 (default: 4 for jobs, and 9 for simulate)."),
+        "seeds": ("0", "Seeds, one run for each. Runs alternate with their baselines."),
+        "set": ("", "Further settings of train, as key=value with spaces between them."),
+        "timeout": ("600", "Seconds after which a run counts as failed."),
+    }),
     "data": Benchmark(
         "Time and memory with a torch data set, against a plain DataLoader loop.",
         2, "rounds=5 memory=1000", {

@@ -1,6 +1,7 @@
 """The jobs in pfl-research, with all samples in memory and the evaluation divided among the workers."""
 
 from itertools import chain, cycle
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,9 @@ from torch import Tensor, nn
 from benchmarks.simulators.recipe import Run, correct
 
 
-class _Module(nn.Sequential):
+class Classifier(nn.Sequential):
+    """A model with the methods that pfl calls."""
+
     def loss(self, x: Tensor, y: Tensor) -> Tensor:
         return nn.functional.cross_entropy(self(x), y)
 
@@ -28,9 +31,16 @@ class _Module(nn.Sequential):
         return {}
 
 
+def share_one_gpu(store: Path, rank: int, size: int) -> None:
+    """Join pfl's workers by gloo. pfl 0.6.0 would choose NCCL, which refuses two ranks on one GPU."""
+    torch.distributed.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=size)
+    distributed._global_rank = rank
+    distributed._world_size = size
+
+
 def main(run: Run) -> None:
     """Train in this worker."""
-    module = _Module(run.model())
+    module = Classifier(run.model())
     clock = TrainingProcessCallback()
 
     def evaluate(*_: Any, **__: Any) -> tuple[bool, Any]:
