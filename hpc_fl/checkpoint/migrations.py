@@ -352,8 +352,17 @@ class From14(Migration):
             tree["training"] = training | {"batches": "converted"}
 
 
+class From15(Migration):
+    """Upgrade from format 15, which ignored only the label -100 and had no choice of attributes to reset."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("training"), ignore_label=None, reset_attributes=[])
+
+
 STEPS: Final[tuple[type[Migration], ...]] = (
     From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12, From13, From14,
+    From15,
 )  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""

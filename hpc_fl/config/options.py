@@ -55,6 +55,7 @@ UNRESTRICTED: Final = frozenset(
     | {"evaluate.function"}
     # compatibility/batches.py names what it excludes.
     | {"training.batches"}
+    | keys("training", "ignore_label reset_attributes")
     | keys("checkpoint", "every keep best seconds frozen load_frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")

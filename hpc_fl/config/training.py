@@ -353,6 +353,11 @@ class Training(Section):
     that are all 0 or 1 need a named loss. ``cross_entropy`` also takes any soft labels, and ``hinge`` gives a
     support vector machine. You may also name your own function.
     """
+    ignore_label: int | None = None
+    """A label that counts in neither the loss nor the scores, such as 255 for the void pixels of a mask.
+
+    The label -100 is always ignored.
+    """
     executor: Literal["auto", "loop", "graphs", "vmap", "hogwild"] = "auto"
     """How a rank trains its parties.
 
@@ -371,6 +376,10 @@ class Training(Section):
 
     The first match wins. By default, buffers that training changes are ``mean``, or ``local`` if they are
     integers, and all others are ``constant``.
+    """
+    reset_attributes: tuple[str, ...] = ()
+    """Name patterns of the model's Python attributes that start again in each round, such as
+    ``["*.last_activation"]``. Each party keeps all others.
     """
     personal: tuple[str, ...] = ()
     """Personalisation (FedPer, FedBN): name patterns of parameters that each party trains but never sends,
