@@ -358,6 +358,7 @@ class From15(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree.get("training"), ignore_label=None, reset_attributes=[])
+        _add_missing(tree, limit_lr=False)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (

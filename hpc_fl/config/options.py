@@ -46,7 +46,7 @@ CHOICES: Final = frozenset(
 
 UNRESTRICTED: Final = frozenset(
     {"name", "seed", "rounds", "max_failed_rounds", "parties", "model", "device", "trace", "runs"}
-    | {"deterministic", "data", "data.local", "privacy.delta", "accept", "pythonpath"}
+    | {"deterministic", "data", "data.local", "privacy.delta", "accept", "pythonpath", "limit_lr"}
     # This only switches a correction off.
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")

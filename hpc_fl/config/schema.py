@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, Field, ValidationInfo, field_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
 from hpc_fl.config.accept import Entries
 from hpc_fl.config.cohort import All, Cohort
-from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
+from hpc_fl.config.data import Data, Digits, Dirichlet, Files, Partition
 from hpc_fl.config.elastic import Elastic
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
@@ -341,6 +341,13 @@ class RunSchema(Section):
     """
     training: Training = Training()
     """A party's local training in one round."""
+    limit_lr: bool = False
+    """Lower SGD's rate where a step on a party's rows could enlarge a linear model's squared error.
+
+    It is on for a built-in regression on a table without ``training.optimizer.lr``. Under ``data.local``,
+    each site limits its own rate, under SCAFFOLD to at most 0.01. With noise in ``exchange.transforms`` the
+    limit is 0.01 whatever the data. Clipped gradients need none.
+    """
     parallel: Parallel = Parallel()
     """Pipeline parallelism and tensor parallelism within a party."""
     cohort: Cohort = All()
@@ -407,6 +414,16 @@ class RunSchema(Section):
         if not is_mean or (training and training.prune):
             return exchange.unrotated()
         return exchange
+
+    @model_validator(mode="after")
+    def _limit_default_rate(self) -> Self:
+        optimizer = self.training.optimizer
+        has_default_rate = optimizer.name == "SGD" and "lr" not in optimizer.model_fields_set
+        is_regression = isinstance(self.data, Files) and self.data.task == "regression"
+        if "limit_lr" not in self.model_fields_set and self.model.name in ("logistic", "mlp"):
+            # The key still counts as unset, so that a resumed run keeps its stored value.
+            vars(self)["limit_lr"] = has_default_rate and is_regression
+        return self
 
     @property
     def mode(self) -> Mode:

@@ -37,7 +37,7 @@ _SPARSIFIER: Final = "name ratio k segments schedule.rounds schedule.start perso
 _QUANTISER: Final = "name segments block scale width rounding"
 
 _SHARED: Final = (
-    frozenset({"name", "seed", "rounds", "max_failed_rounds", "parties", "trace", "data.online"})
+    frozenset({"name", "seed", "rounds", "max_failed_rounds", "parties", "trace", "data.online", "limit_lr"})
     | keys("stop", "accuracy loss score patience")
     | keys("partition", "name size alpha min_samples balanced labels_per_party exponent")
     | keys("model", _MODEL)

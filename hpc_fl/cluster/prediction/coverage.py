@@ -11,7 +11,7 @@ _COUNTED: Final = (
     "parties", "data", "partition", "model", "cohort.name", "cohort.size", "cohort.rounds",
     "training.epochs", "training.steps", "training.batch_size", "training.drop_last", "training.optimizer.lr",
     "exchange.codec", "exchange.collective", "exchange.levels", "exchange.topology", "exchange.secure.by",
-    "exchange.secure.threshold", "cohort.rate", "comm.move_parties", "pythonpath",
+    "exchange.secure.threshold", "cohort.rate", "comm.move_parties", "pythonpath", "limit_lr",
 )  # fmt: skip
 _IN_A_STEP: Final = (
     "device", "training.optimizer", "training.loss", "training.executor", "training.dtype",
