@@ -19,7 +19,7 @@ from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.report.history import Cost, Series, with_costs
 from hpc_fl.engine.report.resolved import differing_keys, resolved_values
-from hpc_fl.engine.report.warned import warnings_of
+from hpc_fl.engine.report.warned import describe_divergence, warnings_of
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, escape_controls, few
 
@@ -136,6 +136,11 @@ class RunGroup:
     def warned_runs(self) -> int:
         """The number of runs that have warned."""
         return sum(bool(warnings_of(run.path)) for run in self.runs)
+
+    @cached_property
+    def diverged_runs(self) -> int:
+        """The number of runs whose loss has ended far above its start."""
+        return sum(bool(describe_divergence(RunDir(run.path).metrics)) for run in self.runs)
 
     @property
     def seeds(self) -> int:

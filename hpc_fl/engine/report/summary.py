@@ -131,11 +131,15 @@ def _measures(groups: Sequence[RunGroup], target: float | None) -> Columns:
         columns["time"].append(format_seconds(fmean(group.values("seconds"))))
         if target is not None:
             columns[f"to {target:g}"].append(_format_cost_to_target(group, target))
+        if any(other.diverged_runs for other in groups):
+            columns["diverged"].append(_format_count(group.diverged_runs, group))
         if has_warnings:
-            columns["warned"].append(
-                f"{group.warned_runs} of {len(group.runs)}" if group.warned_runs else "-"
-            )
+            columns["warned"].append(_format_count(group.warned_runs, group))
     return columns
+
+
+def _format_count(runs: int, group: RunGroup) -> str:
+    return f"{runs} of {len(group.runs)}" if runs else "-"
 
 
 def _notes(groups: Sequence[RunGroup], target: float | None) -> Iterator[str]:
