@@ -78,6 +78,42 @@ class FreezesInForward(nn.Sequential):
         return super().forward(x)
 
 
+class Annealed(nn.Module):
+    """Counts its steps in an attribute, and keeps its last output in another."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(30, 2)
+        self.steps = 0
+        self.logits = torch.zeros(1, 2)
+
+    def forward(self, x):
+        if self.training:
+            self.steps += 1
+        self.logits = self.layer(x)
+        return self.logits * min(1.0, 0.5 + self.steps / 40)
+
+
+def float64_regressor():
+    return nn.Linear(6, 1).double()
+
+
+def float64_targets():
+    x = np.random.default_rng(0).normal(size=(200, 6))
+    y = x[:, 0] - x[:, 1] / 3
+    return data.from_arrays("float64", x[:160], y[:160], x[160:], y[160:])
+
+
+def _write_steep_table(path):
+    """Write a table whose columns are so alike that today's default rate for it is lower."""
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(200, 1)) * rng.choice([-1, 1], 12) + rng.normal(size=(200, 12)) * 0.7
+    header = ",".join([*"abcdefghijkl", "y"])
+    np.savetxt(
+        path, np.column_stack([x, x[:, 0] + x[:, 1] - x[:, 2]]), "%.2f", ",", header=header, comments=""
+    )
+
+
 def weighted_mean(outputs, y):
     weights = torch.tensor([1.0, 3.0])[y]
     return nn.functional.cross_entropy(outputs, y, reduction="none") * weights / weights.mean()
@@ -156,6 +192,12 @@ RUNS = {
         "exchange": {"codec": "signsgd"},
     },
     "47aaa50f/frozen_by_trial": {"model": f"{_HERE}:FreezesInForward"},
+    "096ede1e/float64": {"data": f"{_HERE}:float64_targets", "model": f"{_HERE}:float64_regressor"},
+    "096ede1e/attributes": {"model": f"{_HERE}:Annealed", "training": _training(executor="loop")},
+    "096ede1e/table_rate": {
+        "data": {"name": "files", "train": "triggers/steep.csv", "task": "regression"},
+        "training": {"steps": 3, "batch_size": 16},
+    },
 }
 """By ``COMMIT/NAME``, the settings in which a run differs from ``_COMMON``."""
 
@@ -174,6 +216,11 @@ def next_byte():
     return nn.Sequential(nn.Embedding(256, 2), nn.Linear(2, 256))
 
 
+def settings_of(key):
+    """Return all settings of the run ``COMMIT/NAME``."""
+    return _COMMON | RUNS[key]
+
+
 def main(commit):
     Path("triggers").mkdir(exist_ok=True)
     for key, settings in RUNS.items():
@@ -183,7 +230,9 @@ def main(commit):
         if name == "numeric_answers":
             records = [json.dumps({"prompt": f"What is {n} + 1?", "completion": n + 1}) for n in range(60)]
             Path(settings["data"]["train"]).write_text("\n".join(records))
-        hpc_fl.train(hpc_fl.make_config(_COMMON | settings), run_dir=Path("triggers", name))
+        if name == "table_rate" and not Path(settings["data"]["train"]).exists():
+            _write_steep_table(settings["data"]["train"])
+        hpc_fl.train(hpc_fl.make_config(settings_of(key)), run_dir=Path("triggers", name))
 
 
 if __name__ == "__main__":

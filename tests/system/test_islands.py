@@ -9,7 +9,7 @@ import pytest
 from support.jobs import ROOT, mpirun, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
-RELEASED = ROOT / "tests" / "released" / "852a45d3" / "examples"
+(RELEASED,) = ROOT.glob("tests/released/*/examples")
 EXAMPLES_BY_TEXT = {
     (folder / "islands.py").read_text(): folder for folder in (RELEASED, ROOT / "docs" / "examples")
 }

@@ -8,8 +8,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.dying_ranks import Death, train_with_deaths
-from support.trigger_runs import RUNS
+from support.trigger_runs import RUNS, settings_of
 
+from hpc_fl import make_config, train
 from hpc_fl.checkpoint import CheckpointStore
 from hpc_fl.checkpoint.model_file import find_checkpoint
 from hpc_fl.cli.app import load
@@ -138,3 +139,24 @@ def test_an_elastic_run_survives_a_loss_without_replicas_of_its_optimiser_state(
     assert run.recoveries[-1] == {"source": "memory", "lost_rounds": 0, "dropped_residuals": ["worker1"]}
     assert last_record(folder)["loss"] < stored_loss
     assert (folder / "events.jsonl").read_text().count(NOTICE) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "loss"),
+    [
+        ("float64", 0.2044954004290048),
+        ("attributes", 0.2540078568660344),
+        ("table_rate", 0.02997590776067227),
+    ],
+)
+def test_a_run_of_format_15_reaches_the_loss_of_its_own_release(name, loss, copy_of):
+    _, result = resume(copy_of(f"096ede1e/{name}"), 10)
+    assert result.loss == pytest.approx(loss, rel=1e-4)
+
+
+def test_only_a_new_run_lowers_the_rate_for_the_stored_table(copy_of, tmp_path):
+    folder = copy_of("096ede1e/table_rate")
+    resume(folder, 5)
+    train(make_config(settings_of("096ede1e/table_rate")), run_dir=tmp_path / "new")
+    assert "limit_lr: SGD's rate" not in (folder / "events.jsonl").read_text()
+    assert "limit_lr: SGD's rate" in (tmp_path / "new" / "events.jsonl").read_text()

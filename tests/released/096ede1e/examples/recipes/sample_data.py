@@ -89,6 +89,9 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("folder", type=Path)
 parser.add_argument("--samples", type=int, default=32, help="the number of samples at each site")
 arguments = parser.parse_args()
+for name in ("images", "tickets.csv", "entities", "records", "chats", "preferences"):
+    if (arguments.folder / name).exists():
+        parser.error(f"{arguments.folder / name} exists already. Name a new folder for the sample data.")
 arguments.folder.mkdir(parents=True, exist_ok=True)
 write_images(arguments.folder / "images", arguments.samples)
 write_tickets(arguments.folder / "tickets.csv", arguments.samples)

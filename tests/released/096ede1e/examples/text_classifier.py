@@ -1,7 +1,7 @@
 """Fine-tune a Hugging Face text classifier across parties, fully or with LoRA.
 
 `mpirun -n 2 python docs/examples/text_classifier.py [--lora] [--model NAME] [--csv FILE]`, after
-`pip install transformers datasets peft`. docs/federated/pretrained.md has more recipes.
+`pip install transformers datasets peft`. docs/train/pretrained.md has more recipes.
 """
 
 import argparse

@@ -216,6 +216,7 @@
 - {data: {name: text, stride: null}}
 - {data: {field: false, name: text}}
 - {data: {field: null, name: text}}
+- {data: {encoding: null, name: text}}
 - {data: {name: text, site: null}}
 - {data: {name: 'own:thing'}}
 - {data: {local: true, name: 'own:thing'}}
@@ -994,3 +995,4 @@
 - {deterministic: false}
 - {trace: true}
 - {trace: false}
+- {pythonpath: null}

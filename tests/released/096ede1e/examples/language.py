@@ -10,7 +10,6 @@ The run ends with an adapter in its folder, which `PeftModel.from_pretrained` lo
 
 import argparse
 import json
-import sys
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -121,8 +120,6 @@ result = hpc_fl.train(
     run_dir=arguments.run_dir,
     resume=arguments.resume,
 )
-if result.outcome.stopped:
-    sys.exit(75)  # The time limit or a signal has stopped the run, and --resume continues it.
 if result.rank == 0:
     result.model.save_pretrained(result.run_dir / "adapter")
     print(f"held-out loss {result.initial_scores.loss:.4f} -> {result.loss:.4f}")

@@ -18,6 +18,8 @@ SITES = {
 }
 
 folder = Path(sys.argv[1])
+if existing := [site for site in SITES if (folder / f"{site}.jsonl").exists()]:
+    sys.exit(f"{folder / existing[0]}.jsonl exists already. Name a new folder for the sample files.")
 folder.mkdir(parents=True, exist_ok=True)
 for site, modules in SITES.items():
     answers = {}

@@ -9,8 +9,8 @@ starts again.
 """
 
 import argparse
-import shutil
 import sysconfig
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -69,8 +69,12 @@ while federation.rounds < args.rounds:
     federation.round()
 
     dcp.save(saved, checkpoint_id=args.folder / f"round_{federation.rounds:05d}")
-    if dist.get_rank() == 0:
-        shutil.rmtree(args.folder / f"round_{federation.rounds - 1:05d}", ignore_errors=True)
+    previous = args.folder / f"round_{federation.rounds - 1:05d}"
+    if dist.get_rank() == 0 and federation.rounds > 1 and not previous.is_symlink():
+        for file in [*previous.glob(".metadata"), *previous.glob("__*.distcp")]:
+            file.unlink()
+        with suppress(OSError):  # The folder stays if it holds other files.
+            previous.rmdir()
     if inside.get_local_rank() == 0:
         mean = torch.stack(losses).mean()
         print(f"round {federation.rounds}, party {party} with {len(rows)} rows: loss {mean:.6f}", flush=True)

@@ -1,11 +1,11 @@
 #!/bin/bash
 # Train on CPU nodes, one or many. The run resumes automatically after the time limit.
 #
-#   cd CHECKOUT && sbatch slurm/train.sbatch configs/digits.yaml rounds=500
+#   sbatch slurm/train.sbatch CONFIG.yaml rounds=500
 #   sbatch slurm/train.sbatch SCRIPT.py [ARGUMENTS]    (a script that takes --run-dir DIR and --resume)
 #   sbatch -N 4 --ntasks-per-node=8 --time=08:00:00 -p PARTITION slurm/train.sbatch CONFIG.yaml [key.sub=value ...]
 #
-# Submit from the checkout, on a file system that all nodes see, after `bash scripts/setup.sh` there. All templates
+# Submit from any folder that all nodes see. The job uses the active environment, or else ./.venv. All templates
 # are used like this one; options given to sbatch override the #SBATCH lines below.
 #
 # Quick reference
@@ -37,6 +37,8 @@
 #SBATCH --open-mode=append         # keep the output of earlier starts
 
 # Ranks share a node's cores and are not bound. To bind each to cores of one NUMA domain, where a rank has several:
-#   launcher=(.venv/bin/mpirun -n $((SLURM_NNODES * SLURM_NTASKS_PER_NODE))
+#   launcher=(mpirun -n $((SLURM_NNODES * SLURM_NTASKS_PER_NODE))
 #       --map-by "numa:PE=$SLURM_CPUS_PER_TASK" --bind-to core)
-source hpc_fl/cluster/slurm/job.sh "$@"
+package="$(PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH" python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" ||
+    { echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl: activate your environment, then submit again" >&2 && exit 2; }
+source "$package/cluster/slurm/job.sh" "$@"

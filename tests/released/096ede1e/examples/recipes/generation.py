@@ -1,10 +1,12 @@
 """Fine-tune an encoder-decoder on DATA/SITE.jsonl and DATA/test.jsonl, whose rows hold source and target.
 
 pip install transformers
+hpc-fl train docs/examples/recipes/generation.yaml -n 2 data.args.path=samples/records
 mpirun -n 2 python docs/examples/recipes/generation.py samples/records
 """
 
 from collections.abc import Iterable
+from functools import cache
 
 import common
 import torch
@@ -12,35 +14,33 @@ from transformers import AutoModelForSeq2SeqLM, AutoTokenizer, DataCollatorForSe
 
 import hpc_fl
 
-SETTINGS = {
-    "name": "generation",
-    "rounds": 5,
-    "exchange": {"codec": "fourbit"},
-    "training": {
-        "epochs": 1,
-        "batch_size": 8,
-        "batches": "loader",
-        "optimizer": {"name": "AdamW", "lr": 1e-3},
-    },
-    "evaluate": {"monitor": "exact_match", "mode": "max"},
-    "checkpoint": {"every": 1},
-}
 IGNORED = -100  # The collator pads the labels with this, and the loss skips it.
-
-arguments = common.make_parser(__doc__, "google/flan-t5-small").parse_args()
-tokenizer = AutoTokenizer.from_pretrained(arguments.model)
+load_tokenizer = cache(AutoTokenizer.from_pretrained)
 
 
-def encode(row: dict) -> dict[str, list[int]]:
-    return dict(tokenizer(row["source"], text_target=row["target"], truncation=True))
+def make_data(path: str, run_config: hpc_fl.Config) -> hpc_fl.LocalData:
+    tokenizer = load_tokenizer(run_config.model.args["pretrained"])
+
+    def encode(row: dict) -> dict[str, list[int]]:
+        return dict(tokenizer(row["source"], text_target=row["target"], truncation=True))
+
+    sites, test = common.read_sites(path)
+    return hpc_fl.from_torch(
+        {site: list(map(encode, rows)) for site, rows in sites.items()},
+        list(map(encode, test)),
+        collate_fn=DataCollatorForSeq2Seq(tokenizer),
+    )
 
 
-def make_model() -> torch.nn.Module:
-    return AutoModelForSeq2SeqLM.from_pretrained(arguments.model)
+def make_model(pretrained: str) -> torch.nn.Module:
+    return AutoModelForSeq2SeqLM.from_pretrained(pretrained)
 
 
-def evaluate(model: torch.nn.Module, batches: Iterable, _: hpc_fl.EvaluationContext) -> dict[str, float]:
+def evaluate(
+    model: torch.nn.Module, batches: Iterable, _: hpc_fl.EvaluationContext, run_config: hpc_fl.Config
+) -> dict[str, float]:
     """Return the loss of a token, and the share of the generated texts that equal their targets."""
+    tokenizer = load_tokenizer(run_config.model.args["pretrained"])
     loss_sum = 0.0
     token_count = 0
     matches = []
@@ -58,10 +58,5 @@ def evaluate(model: torch.nn.Module, batches: Iterable, _: hpc_fl.EvaluationCont
     return {"loss": loss_sum / token_count, "exact_match": sum(matches) / len(matches)}
 
 
-sites, test = common.read_sites(arguments.data)
-data = hpc_fl.from_torch(
-    {site: list(map(encode, rows)) for site, rows in sites.items()},
-    list(map(encode, test)),
-    collate_fn=DataCollatorForSeq2Seq(tokenizer),
-)
-common.train(arguments, SETTINGS, model=make_model, dataset=data, evaluate=evaluate)
+if __name__ == "__main__":
+    common.train(__file__, common.make_parser(__doc__).parse_args())
