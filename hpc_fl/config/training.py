@@ -347,16 +347,17 @@ class Training(Section):
     """Learning-rate schedule, per round or per local step."""
     clip_norm: Positive | None = None
     """Gradient clipping: the largest L2 norm of a step's gradient."""
-    loss: Literal["auto", "cross_entropy", "hinge", "mse", "bce"] | FunctionName = "auto"
+    loss: Literal["auto", "cross_entropy", "hinge", "mse", "bce", "python"] | FunctionName = "auto"
     """``auto`` is cross-entropy for classes and tokens, also under MixUp, binary cross-entropy (``bce``) for
     several labels a sample, and mean squared error for regression. The header names the choice. Float targets
     that are all 0 or 1 need a named loss. ``cross_entropy`` also takes any soft labels, and ``hinge`` gives a
-    support vector machine. You may also name your own function.
+    support vector machine. You may also name your own function or criterion, which returns the batch's loss
+    or each sample's. ``python`` is set when you pass it to ``train``.
     """
     ignore_label: int | None = None
     """A label that counts in neither the loss nor the scores, such as 255 for the void pixels of a mask.
 
-    The label -100 is always ignored.
+    The label -100 is always ignored. Your own functions and a model's own loss get both labels unchanged.
     """
     executor: Literal["auto", "loop", "graphs", "vmap", "hogwild"] = "auto"
     """How a rank trains its parties.

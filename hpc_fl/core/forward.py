@@ -78,8 +78,13 @@ def read_output(returned: object) -> Output:
     output = read_by_convention(returned)
     if output.logits is not None or output.loss is not None:
         return output
-    tensors = [leaf for leaf in pytree.tree_leaves(_fields_of(returned)) if isinstance(leaf, Tensor)]
+    tensors = tensors_in(returned)
     return read_by_convention(tensors[0]) if len(tensors) == 1 else output
+
+
+def tensors_in(returned: object) -> list[Tensor]:
+    """Return the tensors anywhere in the return value of a module."""
+    return [leaf for leaf in pytree.tree_leaves(_fields_of(returned)) if isinstance(leaf, Tensor)]
 
 
 def _fields_of(returned: object) -> object:
@@ -127,8 +132,7 @@ def read_by_convention(returned: object) -> Output:
 
 def scalars_in(returned: object) -> list[Tensor]:
     """Return the scalar tensors of floats anywhere in the return value of a module."""
-    tensors = [leaf for leaf in pytree.tree_leaves(_fields_of(returned)) if isinstance(leaf, Tensor)]
-    return [tensor for tensor in tensors if tensor.is_floating_point() and not tensor.dim()]
+    return [tensor for tensor in tensors_in(returned) if tensor.is_floating_point() and not tensor.dim()]
 
 
 def names_logits(returned: object) -> bool:
@@ -177,6 +181,7 @@ class ModelCall:
             the samples.
         additive: Whether the module's loss is such a mean at all, so that batches can be combined exactly.
         unused_loss: Whether the module returns a loss that ignores the targets, and so is not the task's.
+        later_loss: Whether the first scalar of the module's tuple ignores the targets, unlike a later one.
         unused_labels: What the module does with the targets, if it does not get them although they matter.
         may_return_losses: Whether the tensor that is read as the logits has one value for each sample or
             target, and changes with that target, as a loss does.
@@ -186,6 +191,7 @@ class ModelCall:
         classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
         trains_for_loss: Whether the module returns its loss only in training mode.
         differentiates: Whether the forward pass needs autograd, because it differentiates by its inputs.
+        dtype: The precision of the loss, and of the flat buffer.
     """
 
     entries: Literal["keywords", "positional", "whole"] = "keywords"
@@ -197,6 +203,7 @@ class ModelCall:
     per_label: bool = False
     additive: bool = True
     unused_loss: bool = False
+    later_loss: bool = False
     unused_labels: str | None = None
     may_return_losses: bool = False
     logits_apart: bool = False
@@ -205,6 +212,7 @@ class ModelCall:
     classes_first: bool = False
     trains_for_loss: bool = False
     differentiates: bool = False
+    dtype: torch.dtype = torch.float32
 
     @property
     def plain(self) -> bool:
@@ -275,10 +283,10 @@ class ModelCall:
         return targets[:, 1:] if self.shifted else targets
 
     def align(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Return float32 logits and targets such that each position's logits predict its target."""
+        """Return logits in ``dtype``, and targets such that each position's logits predict its target."""
         if self.shifted:
             logits = logits[..., :-1] if self.classes_first else logits[:, :-1]
-        return logits.float(), self.predicted(targets)
+        return logits.to(self.dtype), self.predicted(targets)
 
 
 PLAIN_CALL: Final = ModelCall()

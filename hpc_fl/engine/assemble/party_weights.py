@@ -95,6 +95,7 @@ def _counted_tokens(context: RunContext) -> NDArray[np.float64]:
     # One sample at a time, since padding need not be labelled as ignored.
     for party, batch in store.to("cpu").scan(store.party_ids, 1):
         assert batch.targets is not None
-        counts[party] += int((context.model.call.predicted(batch.targets) != IGNORED).sum())
+        labels = context.work.loss.masked(context.model.call.predicted(batch.targets))
+        counts[party] += int((labels != IGNORED).sum())
     declare(context.transport, TOKEN_COUNTS).allreduce(counts)
     return counts

@@ -31,6 +31,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.objectives.losses import LossFunction
 
 
 def train(
@@ -51,6 +52,7 @@ def train(
     callbacks: Iterable[Callback] = (),
     local: LocalFunction | None = None,
     evaluate: EvaluationFunction | None = None,
+    loss: LossFunction | None = None,
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -95,6 +97,8 @@ def train(
         evaluate: A function of (model, batches, :class:`hpc_fl.EvaluationContext`) that scores the model on a
             whole test set, instead of the built-in evaluation. It returns a dictionary of numbers with
             ``loss`` among them. With ``local`` too, the run never calls the model itself.
+        loss: A criterion such as ``nn.CrossEntropyLoss(weight)``, or a function of (outputs, targets), in
+            place of ``training.loss``. It returns the batch's loss as a scalar, or each sample's loss.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -113,7 +117,8 @@ def train(
     ticket = _ticket(join, spare=spare)
     if config is None and ticket and ticket.config:
         config = make_config(ticket.settings(has_policy=policy is not None))
-    config = with_arguments(config or load_config(), local, evaluate, elastic=elastic or join is not None)
+    elastic = elastic or join is not None
+    config = with_arguments(config or load_config(), local, evaluate, loss, elastic=elastic)
     search_first(config.pythonpath)
     rules = None
     if policy is not None:
@@ -121,7 +126,7 @@ def train(
     all_ranks = comm is None and transport is None and ticket is None
     run_dir, resume = run_in_job(config, run_dir, resume=resume, all_ranks=all_ranks)
     request = Request(
-        config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate
+        config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate, loss
     )
     watched = signals or StopSignals()
     with RUNS.run():

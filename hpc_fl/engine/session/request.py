@@ -26,6 +26,7 @@ from hpc_fl.engine.session.successive import RUNS
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.objectives.losses import LossFunction
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,7 @@ class Request:
     callbacks: tuple[Callback, ...] = ()
     local: LocalFunction | None = None
     evaluate: EvaluationFunction | None = None
+    loss: LossFunction | None = None
     token: object = field(default_factory=object)
     """Identifies the call across its sessions, without keeping its arguments alive."""
     frozen: set[str] = field(default_factory=set)
@@ -72,6 +74,7 @@ class Request:
             callbacks=self.callbacks,
             local=self.local,
             evaluate=self.evaluate,
+            loss=self.loss,
             frozen=self.frozen,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)

@@ -66,6 +66,7 @@ from hpc_fl.engine.federation import Federation
 from hpc_fl.engine.meetings import barrier_fact
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.outcome import Outcome
+from hpc_fl.engine.report.warned import describe_divergence
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.audit import (
@@ -90,7 +91,7 @@ from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.engine.session.worker import opens_same_data
-from hpc_fl.errors import HpcFlError
+from hpc_fl.errors import HpcFlError, few
 from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms
 from hpc_fl.parallel.untraced import remove_hooks
@@ -98,6 +99,7 @@ from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.objectives.losses import LossFunction
 
 
 class Session:
@@ -127,6 +129,7 @@ class Session:
         callbacks: Iterable[Callback] = (),
         local: LocalFunction | None = None,
         evaluate: EvaluationFunction | None = None,
+        loss: LossFunction | None = None,
         frozen: set[str] | None = None,
     ) -> None:
         self._shown_warnings = begin_keeping()
@@ -192,6 +195,7 @@ class Session:
                 kept=None if elastic is None else elastic.module,
                 local=local,
                 evaluate=evaluate,
+                loss=loss,
                 unset=unset_division(config),
                 own_schedule=config.training.schedule,
                 callbacks=self._callbacks,
@@ -201,8 +205,8 @@ class Session:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
             self._model_notices = list(model_notices(placed, self.context.work.loss))
-            nodes = ceil(transport.size / transport.local_size)
-            self._disk_advice = residual_advice(placed.buffers, nodes)
+            self._unreached = placed.built.unreached
+            self._disk_advice = residual_advice(placed.buffers, ceil(transport.size / transport.local_size))
             del placed  # The trial's outputs may be large.
 
             # 4. Build the round loop, ``self.federation``.
@@ -512,6 +516,9 @@ class Session:
         summary |= self.federation.callbacks.summary()
         if self.context.world.rank == 0 and (better_round := describe_better_round(self._folder.path)):
             summary["best round"] = better_round
+        if self.keeps_files and (divergence := describe_divergence(self._folder.metrics)):
+            summary["diverged"] = divergence
+            self._warn(f"the run diverged: {divergence}")
         if outcome.reached is not None:
             took = f"{format_seconds(outcome.elapsed)}, {format_bytes(outcome.bytes_sent)} sent"
             summary["ended"] = f"{outcome.reached}: round {outcome.rounds_done}, {took}"
@@ -541,6 +548,8 @@ class Session:
 
         model = self.context.model
         facts = describe_run(self.context)
+        if self._unreached:
+            facts["untrained"] = f"{few(self._unreached)} (the loss does not use that head's output)"
         if self.federation.barrier != "":  # It is empty unless this is gossip among several ranks.
             facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.

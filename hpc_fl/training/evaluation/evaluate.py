@@ -466,7 +466,7 @@ class Evaluator:
         if not (self.model.has_local_state or self.own) and occupied.any():
             if self._by_party is not None and self._tests_each_party:
                 return self._by_party[occupied]
-            if reads_batches(self.model, store):
+            if reads_batches(self.model, store) or self.loss.reduces:  # No batch may mix parties.
                 return self._measure.by_parties(store, list(self._each_own_model(store)))
             return np.add.reduceat(self._measure.samples(store.x, store.y), store.starts[occupied])
         party_sums = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model(store)]

@@ -23,7 +23,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.training.batching.rows import Rows
-from hpc_fl.training.objectives.losses import IGNORED, BinaryCrossEntropy, Loss
+from hpc_fl.training.objectives.losses import BinaryCrossEntropy, Loss
 from hpc_fl.training.objectives.objective import (
     loss_weight,
     naming_failures,
@@ -174,7 +174,11 @@ class Measure:
             labels = loss.labels_of(targets)
             sums[1:] += _accuracy_and_f1_terms(loss, outputs, labels).sum(0) * labels[0].numel()
         if observe is not None:
-            observe(outputs, targets)
+            observe(outputs, self._observed(targets))
+
+    def _observed(self, targets: Tensor) -> Tensor:
+        """Return the targets for metrics, which get masks as they are, and no token that is ignored."""
+        return targets if self._loss.classes_first else self._loss.masked(targets)
 
     def samples(self, x: Tensor, y: Tensor, observe: Observer | None = None) -> Values:
         """Return each sample's numerator and denominator (n, 3, 2) of loss, accuracy and F1.
@@ -191,7 +195,7 @@ class Measure:
             terms.append(score_terms(self._loss, outputs, targets))
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             if observe is not None:
-                observe(outputs, targets)
+                observe(outputs, self._observed(targets))
             start += len(outputs)
         table: Values = torch.cat(terms).cpu().numpy()
         return table
@@ -354,8 +358,10 @@ def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tens
     """
     is_binary = loss.scores_probabilities or isinstance(standard_loss(loss), BinaryCrossEntropy)
     if targets.dim() < outputs.dim() and not is_binary:
-        counted = targets != IGNORED
-        right = (outputs.argmax(1 if loss.classes_first else -1) == targets) & counted
+        dim = 1 if loss.classes_first else -1
+        # A user's loss may ignore a label of its own choice, which is then no class.
+        counted = (targets >= 0) & (targets < outputs.shape[dim])
+        right = (outputs.argmax(dim) == targets) & counted
         columns = [right, counted, torch.zeros_like(right), torch.zeros_like(right)]
     else:
         threshold = 0.5 if loss.scores_probabilities else 0.0

@@ -206,6 +206,11 @@ class VmapExecutor:
 
 def require_supported(model: FlatModel, work: LocalWork) -> None:
     """Raise :class:`ModelError` for whatever excludes vmap and shows without calling the model."""
+    if work.loss.reduces:
+        raise ModelError(
+            "executor vmap: padded batches need each sample's loss, but training.loss returns one number for "
+            "a batch; use executor loop, or reduction='none'"
+        )
     if work.optimizer.groups:
         raise ModelError("executor vmap: training.optimizer_groups is not supported; use executor loop")
     if not work.optimizer.elementwise:

@@ -17,6 +17,7 @@ from typing import Final
 import torch
 from torch import Tensor
 from torch.nn import functional as F  # noqa: N812 - torch's own idiom
+from torch.nn.modules.loss import _Loss
 
 from hpc_fl.core.input_gradients import GRADIENT_ADVICE, lacks_gradients
 from hpc_fl.errors import ModelError
@@ -24,6 +25,9 @@ from hpc_fl.training.batching.upload import upload
 
 IGNORED: Final = -100
 """The label of a position that does not count (padding), as in torch."""
+
+LossFunction = Callable[[Tensor, Tensor], Tensor]
+"""A user's function of (outputs, targets)."""
 
 
 class Loss(ABC):
@@ -41,12 +45,22 @@ class Loss(ABC):
     """Whether each binary target has a probability as its output, which predicts 1 above 0.5."""
     takes_soft_labels: bool = False
     """Whether float targets are probabilities of classes, in the shape of the outputs."""
+    ignored: int = IGNORED
+    """A label that counts as little as :data:`IGNORED`."""
+    reduces: bool = False
+    """Whether a user's function returns one number for a whole batch, so that no sample has its own loss."""
+
+    def masked(self, targets: Tensor) -> Tensor:
+        """Return the targets with :data:`IGNORED` in place of the label ``ignored``."""
+        if self.ignored == IGNORED or targets.is_floating_point():
+            return targets
+        return targets.masked_fill(targets == self.ignored, IGNORED)
 
     def labels_of(self, targets: Tensor) -> Tensor:
-        """Return the likeliest classes of soft labels, which count as the right ones, or else ``targets``."""
+        """Return the likeliest classes of soft labels, which count as the right ones, or :meth:`masked`."""
         if self.takes_soft_labels and targets.is_floating_point():
             return targets.argmax(1 if self.classes_first else -1)
-        return targets
+        return self.masked(targets)
 
     @property
     def default_score(self) -> str:
@@ -95,6 +109,8 @@ _SMALLEST_PROBABILITY: Final = 1e-30
 
 def batch_loss(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return a batch's mean loss over all positions that are not ignored, as torch reduces it."""
+    if isinstance(loss, CustomLoss):
+        return loss.values(outputs, targets).mean()
     losses = loss.per_sample(outputs, targets)
     shares = loss.shares(targets)
     return losses.mean() if shares is None else losses.sum() / batch_weight(loss, targets)
@@ -109,6 +125,13 @@ def batch_weight(loss: Loss, targets: Tensor) -> Tensor | int:
 def _mean_over_positions(values: Tensor, dims: int) -> Tensor:
     """The mean over all but the first ``dims`` dimensions."""
     return values.flatten(dims).mean(-1) if values.dim() > dims else values
+
+
+def _label_shares(loss: Loss, targets: Tensor) -> Tensor | None:
+    """Return :meth:`Loss.shares` for a loss that is a mean over the labels that are not ignored."""
+    if targets.is_floating_point() or (targets.dim() == 1 and loss.ignored == IGNORED):
+        return None
+    return _mean_over_positions((loss.masked(targets) != IGNORED).float(), 1)
 
 
 class CrossEntropy(Loss):
@@ -126,6 +149,7 @@ class CrossEntropy(Loss):
             return _mean_over_positions(-(targets * outputs.log_softmax(-1)).sum(-1), 1)
         if outputs.shape[:-1] != targets.shape:
             raise ValueError("one target for each position is expected")
+        targets = self.masked(targets)
         if targets.dim() == 1:  # The reshaping below shows in the step of a small model.
             return F.cross_entropy(outputs, targets, reduction="none", ignore_index=IGNORED)
         losses = F.cross_entropy(
@@ -134,16 +158,15 @@ class CrossEntropy(Loss):
         return _mean_over_positions(losses.view(targets.shape), 1)
 
     def shares(self, targets: Tensor) -> Tensor | None:
-        if targets.dim() == 1 or targets.is_floating_point():
-            return None
-        return _mean_over_positions((targets != IGNORED).float(), 1)
+        return _label_shares(self, targets)
 
     def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...] | None:
         if targets.is_floating_point():
             return None
-        if targets.dim() > weights.dim():
+        if targets.dim() > weights.dim() or self.ignored != IGNORED:
             # A sample has several positions. Spread the batch's total weight over those that are not
             # ignored. An ignored position gets the weight 0, and any valid label.
+            targets = self.masked(targets)
             counted = targets != IGNORED
             shares = weights * _mean_over_positions(counted.to(weights.dtype), weights.dim())
             total_share = shares.sum(-1, keepdim=True).clamp(min=_SMALLEST_SHARE)
@@ -293,7 +316,7 @@ class NegativeLogLikelihood(CrossEntropy):
         self.classes_first = of_logits.classes_first
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        return self._of_logits.per_sample(_log(outputs), targets)
+        return self._of_logits.per_sample(_log(outputs), self.masked(targets))
 
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
         log_p, at_logits = self._of_logits.gradient(_log(outputs), *prepared)
@@ -326,7 +349,7 @@ class Hinge(Loss):
 
 @dataclass(eq=False)
 class CustomLoss(Loss):
-    """A user's function (outputs (b, ...), targets (b, ...)) -> (b,): one loss a sample, no reduction.
+    """A user's function (outputs (b, ...), targets (b, ...)) that returns each sample's loss or a scalar.
 
     Attributes:
         function: The function.
@@ -336,19 +359,53 @@ class CustomLoss(Loss):
         notice: Why it gets that shape, if the user may expect the other one.
         takes_soft_labels: See :class:`Loss`.
         depends_on_shape: Whether targets (b,) and (b, 1) both work, and give different losses.
+        reached: The ids of the parameters that the function uses itself, and not through the outputs.
     """
 
-    function: Callable[[Tensor, Tensor], Tensor]
+    function: LossFunction
     classifies: bool = False
     classes_first: bool = False
     flat_targets: bool = False
     notice: str = ""
     takes_soft_labels: bool = False
     depends_on_shape: bool = False
+    reached: frozenset[int] = frozenset()
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return each sample's loss. A scalar stands for the loss of every label that counts."""
+        losses = self.values(outputs, targets).expand(len(outputs))
+        shares = self.shares(targets)
+        return losses if shares is None else losses * shares
+
+    def shares(self, targets: Tensor) -> Tensor | None:
+        return _label_shares(self, targets) if self.reduces and self.classifies else None
+
+    def values(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the function's result: each sample's loss (b,), or the scalar loss of several samples."""
+        losses = self._call(outputs, targets.squeeze(1) if self.flat_targets else targets)
+        # In a batch of one, squeeze() removes the batch's dimension too.
+        if losses.shape == (len(outputs), 1) or (len(outputs) == 1 and not losses.dim()):
+            losses = losses.reshape(len(outputs))
+        elif losses.numel() == 1 and len(outputs) > 1:
+            losses = losses.reshape(())
+        elif losses.shape != outputs.shape[:1]:
+            raise ModelError(
+                f"the loss function returned shape {tuple(losses.shape)} for a batch of {outputs.shape[0]}: "
+                "return the batch's loss as a scalar, or one loss per sample"
+            )
+        if self.shares(targets[:0]) is not None:  # torch's mean over no labels is 0/0.
+            losses = losses.where((self.masked(targets) != IGNORED).any(), 0.0)
+        return losses
+
+    def _call(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        function = self.function
+        if isinstance(function, _Loss):
+            if any(buffer.device != outputs.device for buffer in function.buffers(recurse=False)):
+                function.to(outputs.device)  # The run chooses the device of class weights.
+            if self.ignored != IGNORED and hasattr(function, "ignore_index"):
+                targets = targets.masked_fill(targets == self.ignored, function.ignore_index)
         try:
-            losses = self.function(outputs, targets.squeeze(1) if self.flat_targets else targets)
+            losses: object = function(outputs, targets)
         except RuntimeError as error:
             if not lacks_gradients(error):
                 raise
@@ -356,14 +413,19 @@ class CustomLoss(Loss):
                 f"the loss function {GRADIENT_ADVICE} To differentiate by the model's inputs, compute the "
                 "loss in forward(x, labels) instead."
             ) from error
-        # In a batch of one, squeeze() removes the batch's dimension too.
-        if losses.shape == (len(outputs), 1) or (len(outputs) == 1 and not losses.dim()):
-            return losses.reshape(len(outputs))
-        if losses.shape != outputs.shape[:1]:
+        except IndexError as error:
             raise ModelError(
-                f"the loss function returned shape {tuple(losses.shape)} for a batch of {outputs.shape[0]}: "
-                "return one loss per sample (reduction='none', then the mean over a sample's own positions)"
-            )
+                f"the loss function failed (IndexError: {error}). If a label marks positions that do not "
+                "count, name it in training.ignore_label. A function of your own must also ignore it."
+            ) from error
+        except (AttributeError, TypeError) as error:
+            reason = str(error).partition("\n")[0]
+            raise ModelError(
+                f"the loss function failed ({type(error).__name__}: {reason}). It gets (outputs, targets), "
+                "in evaluation too, so forward must set any attribute that it reads in both modes."
+            ) from error
+        if not isinstance(losses, Tensor):
+            raise ModelError(f"the loss function returned a {type(losses).__name__}; expected a tensor")
         return losses
 
 

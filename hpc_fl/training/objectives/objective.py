@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 
 import torch
 from torch import Tensor
@@ -52,6 +53,15 @@ def standard_loss(loss: Loss) -> Loss:
     return (loss.standard or loss) if isinstance(loss, OwnLoss) else loss
 
 
+def ignoring(loss: Loss, label: int) -> Loss:
+    """Return a copy of the loss that ignores ``label`` too."""
+    loss = copy(loss)
+    loss.ignored = label
+    if isinstance(loss, OwnLoss) and loss.standard is not None:
+        loss.standard = ignoring(loss.standard, label)
+    return loss
+
+
 def reads_batches(model: FlatModel, store: PartyStore) -> bool:
     """Return whether samples pass through the model as :class:`Batch` objects, not as slices of tensors."""
     return store.on_demand or not model.call.plain
@@ -59,12 +69,12 @@ def reads_batches(model: FlatModel, store: PartyStore) -> bool:
 
 def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
     """Return the number of labels or rows over which a batch's loss is the mean."""
-    if batch.targets is None or isinstance(loss, CustomLoss):
+    if batch.targets is None or (isinstance(loss, CustomLoss) and not (loss.reduces and loss.classifies)):
         return batch.rows
     targets = call.predicted(loss.labels_of(batch.targets))
     if isinstance(loss, OwnLoss) and not call.per_label:
         return batch.rows if call.task is None else targets.numel()
-    if isinstance(loss, OwnLoss | CrossEntropy):
+    if isinstance(loss, OwnLoss | CrossEntropy | CustomLoss):
         return int((call.predicted(loss.labels_of(batch.host_targets())) != IGNORED).count_nonzero())
     return targets.numel()
 
@@ -87,7 +97,7 @@ def mean_loss(call: ModelCall, loss: Loss, returned: object, targets: Tensor | N
 
 def summed_loss(call: ModelCall, loss: Loss, returned: object, batch: Batch, weight: int) -> Tensor:
     """Return in float64 the sum of a batch's losses, of which :func:`loss_weight` has counted ``weight``."""
-    if isinstance(loss, OwnLoss) or batch.targets is None:
+    if isinstance(loss, OwnLoss) or loss.reduces or batch.targets is None:
         return mean_loss(call, loss, returned, batch.targets).double() * weight
     outputs, targets = call.align(logits_of(returned), batch.targets)
     positions = 1 if isinstance(loss, CustomLoss) else loss.labels_of(targets)[0].numel()
@@ -102,7 +112,7 @@ def loss_shares(call: ModelCall, loss: Loss, batches: Sequence[Batch]) -> list[f
 
 def step_shares(call: ModelCall, loss: Loss, batches: Sequence[Batch]) -> tuple[float, ...]:
     """Return :func:`loss_shares` for the micro-batches of a step, without counting labels needlessly."""
-    is_single = len(batches) == 1 and not isinstance(loss, OwnLoss)
+    is_single = len(batches) == 1 and not (isinstance(loss, OwnLoss) or loss.reduces)
     return (1.0,) if is_single else tuple(loss_shares(call, loss, batches))
 
 
@@ -135,7 +145,7 @@ def naming_failures(samples: str) -> Iterator[None]:
         reason = str(error).strip().partition("\n")[0]
         raise ModelError(
             f"the model or the loss failed on a batch of {samples} ({type(error).__name__}: {reason}). Check "
-            "the shapes and the labels of these samples."
+            "the shapes and the labels of these samples. Name any void label in training.ignore_label."
         ) from error
 
 

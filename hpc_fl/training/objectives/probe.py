@@ -27,6 +27,7 @@ from typing import Final
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.backends import agrees_despite_tf32
@@ -119,6 +120,9 @@ def find_call(
                 call = replace(call, classes_first=_convolves_classes(module, call, batch))
             if call.own_loss:
                 call = _LossProbe(module, call, batch, output).described()
+                if seeks_loss and (output.logits is None or call.logits_apart):
+                    with restored_attributes(module):
+                        call = replace(call, later_loss=_has_later_loss(module, call, batch))
             elif call.label_key is not None:
                 with restored_attributes(module):
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
@@ -447,6 +451,27 @@ def _returns_terms(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
     return bool(values) and values[0].shape == values[-1].shape and not _are_close(values[0], values[-1])
 
 
+def _has_later_loss(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether a tuple's first scalar ignores the targets, and a later one that can train does not."""
+    assert batch.targets is not None
+    values: list[list[float]] = []
+
+    def read(returned: object) -> Output:
+        if isinstance(returned, tuple | list) and not hasattr(returned, "loss"):
+            first, *later = scalars_in(returned)
+            # A score such as the accuracy has no gradient, and may change while a fresh model's loss stays.
+            values.append([term.item() for term in (first, *(term for term in later if term.requires_grad))])
+        return _NO_OUTPUT
+
+    attempt_with_graph(module, call, batch, read)
+    if values:
+        other_targets = (batch.targets == 0).to(batch.targets.dtype)
+        attempt_with_graph(module, call, replace(batch, targets=other_targets), read)
+    if len(values) < 2 or values[0][0] != values[1][0]:
+        return False
+    return any(abs(given - other) > 0 for given, other in zip(*values, strict=False))  # NaN proves nothing.
+
+
 def _are_close(first: Tensor, second: Tensor) -> bool:
     return torch.allclose(first, second.to(first), rtol=_TOLERANCE, atol=_NOISE, equal_nan=True)
 
@@ -475,6 +500,13 @@ def attempt(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = re
             return _output(module, call, batch, read)
     except Exception:
         return _NO_OUTPUT
+
+
+def attempt_with_graph(module: nn.Module, call: ModelCall, batch: Batch, read: _Reader = read_output) -> None:
+    """Call the module once with autograd. The graph keeps no activations, unless ``forward`` needs them."""
+    dropping = saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0, dtype=torch.float32))
+    with torch.enable_grad(), eager_trial(), nullcontext() if call.differentiates else dropping:
+        attempt(module, replace(call, logits_apart=False), batch, read)
 
 
 class _LossProbe:

@@ -104,8 +104,8 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
     Raises:
         ModelError: If the loss broadcasts the outputs against the targets in every shape.
     """
-    as_stored = loss.per_sample
-    as_flat = replace(loss, flat_targets=True).per_sample
+    as_stored = loss.values
+    as_flat = replace(loss, flat_targets=True).values
     with trying(outputs):
         if not is_column(targets):
             _refuse_broadcast(_problem(as_stored, outputs, targets))
@@ -221,10 +221,10 @@ def _same(first: Any, second: Any) -> bool:
 
 
 def _mixes_samples(loss: Compare, like: Tensor) -> bool:
-    """Return whether a sample's loss depends on the other samples of its batch."""
+    """Return whether a sample's loss depends on the other samples of its batch. A scalar does not show."""
     whole = _on_made_up(loss, like)
     half = _on_made_up(loss, like, slice(2, None))
-    return whole is not None and not _same(whole[2:], half)
+    return whole is not None and whole.dim() > 0 and not _same(whole[2:], half)
 
 
 def _ignores_pairing(metric: Compare, like: Tensor) -> bool:

@@ -263,7 +263,7 @@ def test_as_many_classes_as_rows_and_columns_are_found_where_the_model_puts_them
 
 def test_what_segmentation_cannot_do_is_rejected_with_a_remedy(tmp_path):
     masks = IMAGES.argmax(1)
-    with pytest.raises(DataError, match="label 255 among the training samples; expected 0 to 2, or -100"):
+    with pytest.raises(DataError, match=r"label 255 among the training .* 0 to 2.*ignore_label=255"):
         run(
             tmp_path / "void",
             SEGMENTER,

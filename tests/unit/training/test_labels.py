@@ -119,7 +119,7 @@ def test_accuracy_ignores_padding_with_a_custom_loss(tmp_path: Path, monkeypatch
         )
         return losses.mean(1)
 
-    monkeypatch.setattr("hpc_fl.engine.assemble.training.loss.import_function", lambda *_: smoothed)
+    monkeypatch.setattr("hpc_fl.engine.assemble.training.users_loss.import_function", lambda *_: smoothed)
     (x, y), (x_test, y_test) = tokens(), tokens(13, 1)
     training = {"loss": "mine:smoothed", "executor": "loop"}
     result = run(from_arrays("padded", x, y, x_test, y_test), decoder, tmp_path, training=training)
@@ -137,7 +137,7 @@ def test_labels_outside_of_the_classes_are_named_before_the_start(
     arrays[part][1][-1, 0] = label
     train = ArraySource(*arrays["training"])
     test = ArraySource(*arrays["held-out"])
-    with pytest.raises(DataError, match=f"label {label} among the {part} .* 0 to 6, or -100"):
+    with pytest.raises(DataError, match=f"label {label} among the {part} .* 0 to 6.*ignore_label.* -100"):
         run(Dataset("padded", train, test, VOCABULARY), decoder, tmp_path)
 
 

@@ -46,7 +46,7 @@ def test_cross_entropy_is_torchs() -> None:
     )
 
 
-def test_a_reduced_loss_is_refused() -> None:
-    loss = CustomLoss(nn.functional.mse_loss)
+def test_a_loss_for_each_position_is_refused() -> None:
+    loss = CustomLoss(nn.MSELoss(reduction="none"))
     with pytest.raises(ModelError, match="one loss per sample"):
         loss.per_sample(torch.randn(3, 2), torch.randn(3, 2))

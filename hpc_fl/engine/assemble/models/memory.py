@@ -35,6 +35,7 @@ from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTa
 from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
 from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.assemble.training.loss import make_loss
+from hpc_fl.engine.assemble.training.users_loss import with_users_loss
 from hpc_fl.engine.plan.algorithm import plan_algorithm
 from hpc_fl.engine.plan.components import make_components
 from hpc_fl.engine.plan.resolve import with_collective, with_parties
@@ -303,7 +304,8 @@ class MemoryPlan:
         sizes = tensor_sizes(module)
         if not self._config.calls_model:  # Only the user's functions know the activations.
             return self.buffers.footprint().peak(list(sizes.values()), 0)
-        loss = make_loss(self._config, dataset, self._built.trial)
+        built = with_users_loss(self._config, self._built, dataset, None, resumed=False)
+        loss = built.loss or make_loss(self._config, dataset, built.trial)
 
         def batch_loss(count: int) -> Tensor:
             return mean_loss(self._built.trial.call, loss, *self._forward(count))

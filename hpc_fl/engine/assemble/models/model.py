@@ -34,7 +34,7 @@ from hpc_fl.config.training import Cnn
 from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.flat.segments import real_shape
-from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.forward import ModelCall, tensors_in
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.core.packed import inner_tensors, is_packed
@@ -66,6 +66,7 @@ from hpc_fl.models.deferred import (
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels, fetch_hub_kernels
 from hpc_fl.models.trials import undo
+from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
 from hpc_fl.models.trials.forward import (
     TrialResult,
     copies_inputs,
@@ -79,8 +80,8 @@ from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
-from hpc_fl.training.objectives.heads import with_head_outputs
-from hpc_fl.training.objectives.losses import one_output_each
+from hpc_fl.training.objectives.heads import unreached_heads, with_head_outputs
+from hpc_fl.training.objectives.losses import Loss, one_output_each
 from hpc_fl.training.objectives.probabilities import class_dims, with_probabilities
 from hpc_fl.training.objectives.probe import find_call
 from hpc_fl.training.seeding import Stream
@@ -92,6 +93,9 @@ CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
     "float16": nn.Module.half,
 }
 """The cast for each ``training.dtype``. None of them changes complex or integer tensors."""
+
+_OBSERVED_RANGES: Final = ("activation_post_process.min_val", "activation_post_process.max_val")
+"""The ends of the names of the buffers in which torch's observers for quantisation keep their ranges."""
 
 _BEFORE_PLACEMENT: Final[dict[nn.Module, Callable[[], None]]] = {}
 """For each module within :func:`undone_before_placement`, the function that undoes its trial passes."""
@@ -123,6 +127,9 @@ class BuiltModule:
         frozen_by_set_up: The parameters that a first call has frozen, which no party repeats.
         trainable: The parameters that were built trainable, which a trial pass must not leave frozen.
         personal: The name patterns of the personal parameters.
+        unreached: The parameters of the heads whose outputs do not enter the loss.
+        loss: The user's loss function, once it has been tried.
+        dtype: The precision of the global model and of the loss.
     """
 
     module: nn.Module
@@ -141,6 +148,9 @@ class BuiltModule:
     frozen_by_set_up: frozenset[str] = frozenset()
     trainable: frozenset[str] = frozenset()
     personal: tuple[str, ...] = ()
+    unreached: tuple[str, ...] = ()
+    loss: Loss | None = None
+    dtype: torch.dtype = torch.float32
 
     def undo_freezing(self) -> None:
         """Unfreeze what the model's own ``eval`` or ``forward`` has frozen in a trial pass."""
@@ -153,7 +163,7 @@ class BuiltModule:
         section = config.training
         cast = None if section.autocast is None else getattr(torch, section.autocast)
         changing = self.trial.changing
-        call = self.trial.call
+        call = replace(self.trial.call, dtype=self.dtype)
         # A trace does not repeat the freezing of the pass that it was made from, so those layers stay frozen.
         with preserved_freezing(list(self.module.parameters())):
             self.undo_freezing()
@@ -244,6 +254,7 @@ def make_module(
             module = CASTS[dtype](factory().to(device))
             fallback = None
         _check_complex_parameters(config, module)
+        _require_calibrated(module, before)
         trainable = frozenset(name for name, param in module.named_parameters() if param.requires_grad)
         if before.tensors is not None:  # Any other parameter stays frozen if a trial freezes it.
             trainable = before.tensors.shared_among(trainable)
@@ -462,7 +473,23 @@ def _probe(
         call = find_call(module, batch, loss, as_format_14=before.guessed_loss)
         if not keeps_trials:
             module.train(module.training)  # An override may take adapters out of the weights again.
-    trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+    # Only a model that returns several tensors can have a head that its loss leaves out.
+    counts = [0]
+
+    def count_outputs(_module: nn.Module, _inputs: object, returned: object) -> None:
+        counts.append(sum(tensor.dim() > 0 for tensor in tensors_in(returned)))
+
+    with module.register_forward_hook(count_outputs):
+        trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+    # An observer of weights changes only once they do, which no trial shows.
+    ranges = frozenset(name for name, _ in module.named_buffers() if name.endswith(_OBSERVED_RANGES))
+    if before.tensors is not None:
+        ranges = before.tensors.shared_among(ranges)
+    trial = replace(trial, changing=trial.changing | ranges)
+    unreached: list[str] = []
+    own_loss = loss == "auto" and trial.call.own_loss
+    if max(counts) > 1 and config.training.local is None:
+        unreached = unreached_heads(trial, module, batch, own_loss=own_loss)
     needs_logits = has_soft_labels(source) and config.training.loss == "auto" and not call.own_loss
     may_end_in_softmax = _takes_cross_entropy(config, trial) and not before.guessed_loss
     if needs_logits or may_end_in_softmax or _may_be_binary(config, trial):
@@ -472,7 +499,9 @@ def _probe(
     matrices = frozenset[str]()
     if config.training.rest is not None:
         matrices = _muon_parameters(config, module, batch, call)
-    return BuiltModule(module, trial, matrices, (), None, has_node_masks=has_node_masks(single))
+    return BuiltModule(
+        module, trial, matrices, (), None, has_node_masks=has_node_masks(single), unreached=tuple(unreached)
+    )
 
 
 def _check_complex_parameters(config: Config, module: nn.Module) -> None:
@@ -489,6 +518,20 @@ def _check_complex_parameters(config: Config, module: nn.Module) -> None:
                 f"{option} does not support complex parameters, such as {names[0]}. Train without it, or "
                 "store them as torch.view_as_real(weight) and call torch.view_as_complex in forward."
             )
+
+
+def _require_calibrated(module: nn.Module, before: ResumeInfo) -> None:
+    """Raise ModelError if no observer of a quantisation-aware model has a range that could be averaged."""
+    ranges = {name: bound for name, bound in module.named_buffers() if name.endswith(_OBSERVED_RANGES)}
+    if (
+        ranges
+        and not before.resumed
+        and not any(materialize(bound).isfinite().any() for bound in ranges.values())
+    ):
+        raise ModelError(
+            f"the model's observers for quantisation have seen no data, so {next(iter(ranges))} is empty or "
+            f"infinite, and cannot be averaged. {FIRST_CALL_ADVICE}"
+        )
 
 
 def _takes_cross_entropy(config: Config, trial: TrialResult) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from math import prod
 from typing import Final
 
 from torch import Tensor
@@ -25,6 +26,7 @@ from hpc_fl.errors import ModelError
 from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.training.objectives.losses import (
     LOSSES,
+    CrossEntropy,
     CustomLoss,
     Loss,
     NegativeLogLikelihood,
@@ -54,6 +56,12 @@ def require_one_reading(
     ]
     if built.has_node_masks and UNAPPLIED_MASKS not in config.accept:
         faults += mask_faults(config, trial.call, parties)
+    newer_faults = [*_later_loss_faults(config, trial), *_autoencoder_faults(config, trial, loss, parties)]
+    if before.resumed:
+        for fault in newer_faults:
+            _log.warning("warning: %s", recorded(fault))
+    else:
+        faults += newer_faults
     if before.guessed_loss:
         for fault in faults:
             _log.warning("warning: %s", recorded(fault))
@@ -86,6 +94,29 @@ def _ignored_loss_faults(config: Config, trial: TrialResult) -> Iterator[str]:
             f"the model {call.unused_labels}. To train on its own loss, return that as {{'loss': ...}}. To "
             "give it the targets in every call, make that argument required. To train without passing them, "
             "name the loss in training.loss."
+        )
+
+
+def _later_loss_faults(config: Config, trial: TrialResult) -> Iterator[str]:
+    if trial.call.later_loss and config.training.loss == "auto":
+        yield (
+            "the model returns several scalars, and the first would be the loss. It does not depend on the "
+            "targets, but a later one does. Return the whole loss first, or as {'loss': ...}."
+        )
+
+
+def _autoencoder_faults(config: Config, trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
+    """Yield a sentence if only a guess scores the outputs of a model under ``local=`` as those of classes."""
+    is_guess = config.training.loss == "auto" and built_in_modes(config) == {"eval"}
+    if not is_guess or not isinstance(loss, CrossEntropy) or trial.outputs.dim() != 2:
+        return
+    dataset = parties.dataset
+    width = trial.outputs.shape[1]
+    if width == prod(dataset.train.shape) and width != dataset.classes:
+        yield (
+            f"the model has {width} outputs, as many as inputs, so it may be an autoencoder and no "
+            "classifier. Pass a function that scores it as evaluate=. If the outputs are the logits of "
+            "classes, set training.loss=cross_entropy."
         )
 
 

@@ -33,7 +33,7 @@ from hpc_fl.training.evaluation.pooling import ScoreMasking
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics, is_stateful
 from hpc_fl.training.executor import LocalBuffers
-from hpc_fl.training.objectives.losses import LOSSES, CustomLoss, Loss
+from hpc_fl.training.objectives.losses import CrossEntropy, CustomLoss, Loss
 from hpc_fl.training.objectives.objective import OwnLoss, reads_batches, standard_loss
 
 _log = logging.getLogger(__name__)
@@ -265,7 +265,7 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
         )
     loss = standard_loss(evaluation_loss(context.work.loss))
     combine = cast(Ensemble, strategy).combine
-    if combine == "vote" and loss is not LOSSES["cross_entropy"]:
+    if combine == "vote" and type(loss) is not CrossEntropy:
         raise ConfigError(
             "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
             "dimension; expected mean"
@@ -303,6 +303,8 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
         )
     if isinstance(loss, CustomLoss) and loss.notice:
         yield loss.notice
+    if loss.reduces and config.training.accumulate > 1:
+        yield "training.loss returns a batch's scalar, so training.accumulate takes the mean of these scalars"
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
     if isinstance(loss, OwnLoss):

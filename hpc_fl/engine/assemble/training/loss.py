@@ -14,19 +14,18 @@ from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.functions import import_function
 from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
 from hpc_fl.data.batch import are_probabilities
 from hpc_fl.data.source import float_label_advice, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.errors import ConfigError, DataError, ModelError
 from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.statistics import statistics_sum
 from hpc_fl.training.evaluation.measure import rank_sample_indices
+from hpc_fl.training.objectives.heads import parameters_behind
 from hpc_fl.training.objectives.losses import (
     CLASSES_FIRST,
     IGNORED,
@@ -37,13 +36,14 @@ from hpc_fl.training.objectives.losses import (
     CustomLoss,
     Hinge,
     Loss,
+    LossFunction,
     NegativeLogLikelihood,
     ProbabilityCrossEntropy,
     one_output_each,
     scores_classes,
 )
-from hpc_fl.training.objectives.objective import OwnLoss, standard_loss
-from hpc_fl.training.objectives.probabilities import calls_bce, sum_to_one
+from hpc_fl.training.objectives.objective import OwnLoss, ignoring, standard_loss
+from hpc_fl.training.objectives.probabilities import calls_bce, class_dims, sum_to_one
 from hpc_fl.training.objectives.probe import labels_repeat_inputs
 from hpc_fl.training.objectives.target_shapes import with_target_shape
 
@@ -57,7 +57,9 @@ FIRST_IS_SCORED: Final = (
 _NO_LABELS: Final = "For a regression, set training.loss=mse. Classes are one integer per sample or position."
 
 
-def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None = None) -> Loss:
+def make_loss(
+    config: Config, dataset: data.Dataset, trial: TrialResult, function: LossFunction | None = None
+) -> Loss:
     """Return the configured loss.
 
     ``auto`` is the model's own loss if it has one. Otherwise it is cross-entropy for classes, also as soft
@@ -66,26 +68,43 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
     Args:
         config: The configuration.
         dataset: The data.
-        trial: The model's trial forward pass, on which the loss is tried. Without it, only the data decide.
+        trial: The model's trial forward pass, on which the loss is tried.
+        function: The user's own loss, if ``training.loss`` stands for one.
 
     Raises:
         ConfigError: If the named loss does not suit the data set's targets.
         ModelError: If the model's outputs cannot enter the loss.
     """
     name = config.training.loss
-    if trial is None:
-        return _named_loss(name, dataset, _task(dataset, torch.from_numpy(empty_batch(dataset)[1])))
     if not config.calls_model:
         return OwnLoss(None)
     try:
         if name == "auto" and trial.call.own_loss:
             loss: Loss = OwnLoss(_own_task(dataset, trial), trial.call.classes_first)
         else:
-            loss = _loss_of_logits(name, dataset, trial)
-        check_outputs(trial, loss, dataset)
+            loss = _loss_of_logits(name, dataset, trial, function)
+        loss = _with_ignored_label(config, loss, trial)
+        values = check_outputs(trial, loss, dataset)
     except ModelError as error:
         raise ModelError(f"{str(error).rstrip('.')}. {OWN_FUNCTIONS_ADVICE}") from error
+    if isinstance(loss, CustomLoss) and values is not None:
+        loss.reduces = not values.dim()
+        loss.reached = parameters_behind(values)
     return _for_probabilities(config, loss, trial)
+
+
+def _with_ignored_label(config: Config, loss: Loss, trial: TrialResult) -> Loss:
+    """Let the loss and the scores ignore ``training.ignore_label``, or else a criterion's own such label."""
+    label = config.training.ignore_label
+    has_classes = loss.classifies and class_dims(trial.outputs, trial.targets) and not isinstance(loss, Hinge)
+    if label is not None and not has_classes:
+        raise ConfigError(
+            "training.ignore_label: needs integer labels, an output for each class, and cross-entropy or "
+            "your own loss. Remove it, and leave such targets out in a loss function of your own."
+        )
+    if label is None and has_classes and isinstance(loss, CustomLoss):
+        label = getattr(loss.function, "ignore_index", None)
+    return ignoring(loss, label) if isinstance(label, int) else loss
 
 
 def loss_name(loss: Loss) -> str:
@@ -135,7 +154,7 @@ def _for_probabilities(config: Config, loss: Loss, trial: TrialResult) -> Loss:
     gets_probabilities = built_in_modes(config) <= set(trial.probabilities)
     is_chosen_for_classes = config.training.loss == "auto" and not targets.is_floating_point()
     if isinstance(loss, CrossEntropy) and is_chosen_for_classes and gets_probabilities:
-        return NegativeLogLikelihood(loss)
+        return ignoring(NegativeLogLikelihood(loss), loss.ignored)
     if not one_output_each(trial.outputs, loss.labels_of(targets)):
         return loss
     if not isinstance(loss, CustomLoss | OwnLoss):
@@ -161,7 +180,9 @@ def _task(dataset: data.Dataset, targets: Tensor) -> str:
     return "cross_entropy" if dataset.classes is not None or targets.dim() == 1 else "bce"
 
 
-def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Loss:
+def _loss_of_logits(
+    name: str, dataset: data.Dataset, trial: TrialResult, function: LossFunction | None
+) -> Loss:
     outputs = trial.outputs
     targets = trial.targets
     if targets is None:
@@ -182,8 +203,7 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
         are_classes = has_soft_labels(dataset.train)
         # Cross-entropy would apply a second softmax to a model that returns probabilities.
         returns_logits = "train" not in trial.probabilities
-        if are_classes and returns_logits and ":" in name and _has_logit_for_each_target(trial):
-            function = import_function(name, "training.loss")
+        if are_classes and returns_logits and function is not None and _has_logit_for_each_target(trial):
             return CustomLoss(function, classifies=True, takes_soft_labels=True)
         wants_classes = name == "cross_entropy" or (name == "auto" and are_classes and returns_logits)
         if wants_classes and (soft_loss := _soft_cross_entropy(targets)) is not None:
@@ -197,27 +217,25 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
     if name in ("mse", "bce") and one_output_each(outputs, targets):
         usual = name
     binary = outputs.shape == targets.shape and (dataset.classes or 2) <= 2
-    loss = _named_loss(name, dataset, usual, predicts=has_class_scores or binary)
+    if function is not None:
+        custom = CustomLoss(function, usual != "mse" and (has_class_scores or binary), classes_first)
+        if has_class_scores:  # The shapes are as they should be, and logits are too large to try again.
+            return custom
+        aligned = trial.call.align(outputs, targets)
+        return with_target_shape(custom, *aligned, flat=has_flat_targets(dataset.train))
+
+    loss = _named_loss(name, dataset, usual)
     if loss is LOSSES["bce"] and not targets.is_floating_point():
         odd = targets[targets // 2 != 0]  # The labels other than 0 and 1.
         if len(odd):
             raise DataError(
                 f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to 1 for bce. {_NO_LABELS}"
             )
-
-    if not isinstance(loss, CustomLoss):
-        return CLASSES_FIRST if classes_first and loss is LOSSES["cross_entropy"] else loss
-    loss.classes_first = classes_first
-    if has_class_scores:  # The shapes are as they should be, and logits are too large to try again.
-        return loss
-    aligned = trial.call.align(outputs, targets)
-    return with_target_shape(loss, *aligned, flat=has_flat_targets(dataset.train))
+    return CLASSES_FIRST if classes_first and loss is LOSSES["cross_entropy"] else loss
 
 
-def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool = True) -> Loss:
-    """Return the loss ``name``. ``predicts`` says whether the outputs' shape allows an accuracy."""
-    if ":" in name:  # The user's own function, as in "module:function".
-        return CustomLoss(import_function(name, "training.loss"), classifies=usual != "mse" and predicts)
+def _named_loss(name: str, dataset: data.Dataset, usual: str) -> Loss:
+    """Return the built-in loss ``name``, if it suits targets whose ``usual`` loss is given."""
     if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
         what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
         other = "" if name in ONE_CLASS else f", or your own model with one output for each target for {name}"
@@ -230,8 +248,8 @@ def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool 
     return LOSSES[usual if name == "auto" else name]
 
 
-def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None:
-    """Check that the outputs of a trial forward pass can enter the loss.
+def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> Tensor | None:
+    """Check that the outputs of a trial forward pass can enter the loss, and return its values if it ran.
 
     Raises:
         ModelError: If the shapes do not match, or the loss changes its targets in place.
@@ -262,13 +280,21 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
             f"outputs{advice}"
         )
     if isinstance(loss, OwnLoss) or trial.targets is None:
-        return
+        return None
 
     # Try the loss. A tensor's ``_version`` counts its changes in place.
     outputs, targets = trial.call.align(trial.outputs, trial.targets.clone())
+    if isinstance(loss, CrossEntropy) and class_dims(outputs, targets):  # A GPU would end the process.
+        top = output_width(outputs, loss) - 1
+        labels = loss.masked(targets)
+        if len(odd := labels[(labels > top) | ((labels < 0) & (labels != IGNORED))]):
+            raise DataError(
+                f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to {top}. "
+                f"{_void_advice(odd[0])}"
+            )
     try:
         version = targets._version
-        loss.per_sample(outputs, targets)
+        values = (loss.values if isinstance(loss, CustomLoss) else loss.per_sample)(outputs, targets)
         if targets._version != version:
             raise ValueError("it changes them in place: let it begin with targets = targets.clone()")
     except (RuntimeError, IndexError, ValueError) as error:
@@ -281,6 +307,13 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
             f"{given} for a sample, which the loss cannot compare with targets of shape "
             f"{tuple(targets.shape[1:])}: {str(error).partition(chr(10))[0]}{advice}"
         ) from error
+    return values
+
+
+def _void_advice(label: Tensor) -> str:
+    return (
+        f"If it marks positions that do not count, set training.ignore_label={label} or label them {IGNORED}."
+    )
 
 
 def output_width(outputs: Tensor, loss: Loss) -> int:
@@ -320,8 +353,8 @@ def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
     unknown = allgather_integers(declare(transport, LABELS_KNOWN), len(labels) > len(known)).any()
     if standard_loss(loss) is not LOSSES["cross_entropy"] or classes is None or unknown:
         raise ConfigError(
-            "training.balance_classes: needs one class a sample, and data that fit into memory or whose "
-            "labels are known without reading the samples"
+            "training.balance_classes: needs one class a sample, the built-in cross-entropy without "
+            "ignore_label, and data that fit into memory or whose labels are known without reading them"
         )
 
     all_labels = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
@@ -368,9 +401,9 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
         if not held_out.on_demand:
             parts["held-out"] = held_out.y
     for part, y in parts.items():
-        wrong = y[~((y >= 0) & (y <= top) | (y == ignored))]
+        wrong = y[~((y >= 0) & (y <= top) | (loss.masked(y) == ignored))]
         if len(wrong):
-            also = f", or {IGNORED} for positions that do not count" if ignored else f" for bce. {_NO_LABELS}"
+            also = f". {_void_advice(wrong[0])}" if ignored else f" for bce. {_NO_LABELS}"
             raise DataError(
                 f"{dataset.name}: label {wrong[0]:g} among the {part} samples; expected 0 to {top}{also}"
             )

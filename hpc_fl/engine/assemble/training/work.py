@@ -23,6 +23,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import is_protected
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.training.loss import balanced, check_shift, check_targets, make_loss
 from hpc_fl.engine.plan.components import optimizer_of
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
@@ -32,7 +33,7 @@ from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors import auto
-from hpc_fl.training.objectives.losses import CLASSES_FIRST, LOSSES, Loss, NegativeLogLikelihood
+from hpc_fl.training.objectives.losses import LOSSES, ClassesFirstCrossEntropy, Loss, NegativeLogLikelihood
 from hpc_fl.training.objectives.objective import standard_loss
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import has_state
@@ -41,7 +42,7 @@ from hpc_fl.training.optimizer_state import has_state
 def make_work(
     config: Config,
     strategy: Strategy,
-    trial: TrialResult,
+    built: BuiltModule,
     parties: Parties,
     transport: Transport,
     own_schedule: ScheduleSection | None = None,
@@ -51,7 +52,7 @@ def make_work(
     Args:
         config: The configuration.
         strategy: The server's strategy.
-        trial: The result of a trial forward pass of the model.
+        built: The module, with the results of its trials.
         parties: The parties and their samples.
         transport: The ranks that train.
         own_schedule: The schedule as this rank was given it, with any functions from Python.
@@ -61,9 +62,10 @@ def make_work(
         DataError: If a party has too few samples, or a target that the loss cannot take.
         ModelError: If the model's outputs cannot enter the loss.
     """
+    trial = built.trial
     _require_same_call(trial, transport)
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
-    loss = make_loss(config, parties.dataset, trial)
+    loss = built.loss or make_loss(config, parties.dataset, trial)
     if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
         raise ConfigError(
             f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "
@@ -75,7 +77,7 @@ def make_work(
         example,
         trial.call,
         collated=parties.store.collated,
-        classes_first=standard_loss(loss) is CLASSES_FIRST,
+        classes_first=isinstance(standard_loss(loss), ClassesFirstCrossEntropy),
         ends_in_softmax=isinstance(loss, NegativeLogLikelihood),
     )
     if config.calls_model:

@@ -13,7 +13,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.models.own_loss_check import own_class_weights
 from hpc_fl.errors import MicrobatchError
 from hpc_fl.models.trials.undo import trial
-from hpc_fl.training.objectives.losses import Loss
+from hpc_fl.training.objectives.losses import Loss, batch_loss
 from hpc_fl.training.objectives.objective import OwnLoss
 
 
@@ -63,6 +63,15 @@ def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
     logits, targets = model.call.align(logits_of(model.run(batch.inputs, batch.targets)), batch.targets)
     model.module.train(training)
 
+    if loss.reduces:  # With equal targets, a weighted mean is a plain one.
+        targets = targets[:1].expand_as(targets).contiguous()
+        whole = batch_loss(loss, logits, targets)
+        halves = torch.stack(
+            [batch_loss(loss, *half) for half in zip(logits.chunk(2), targets.chunk(2), strict=True)]
+        )
+        return any(
+            torch.allclose(whole, total, rtol=1e-3, equal_nan=True) for total in (halves.mean(), halves.sum())
+        )
     together = loss.per_sample(logits, targets)
     alone = torch.cat(list(map(loss.per_sample, logits.chunk(2), targets.chunk(2))))
     if torch.allclose(together, alone, rtol=1e-3, atol=1e-4, equal_nan=True):
