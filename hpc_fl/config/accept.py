@@ -25,6 +25,7 @@ UNSHARED_FROZEN: Final = "frozen_parameters_differ"
 UNTRAINED_LAYERS: Final = "unfrozen_layers_do_not_train"
 TEST_ROWS_IN_TRAINING: Final = "test_rows_in_training"
 NON_FINITE_PARTIES: Final = "non_finite_parties"
+FLOAT32_WEIGHTS: Final = "float32_weights"
 
 ACCEPTABLE: Final[Mapping[str, str]] = {
     NOISE_WITHOUT_GUARANTEE: "The run adds noise, but no epsilon holds for its model.",
@@ -33,13 +34,14 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
     ROUNDED_DATA: "Rounding to float32 erases differences within a column of float64 inputs or targets.",
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",
-    SHARED_ATTRIBUTES: "The parties of a rank share the tensors that `forward` keeps in plain attributes.",
+    SHARED_ATTRIBUTES: "A rank's parties share an iterator in the model, or keep tensors without privacy.",
     FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
-    RESTARTED_COUNTERS: "Under `local=`, the counters in the model's attributes start again in each round.",
+    RESTARTED_COUNTERS: "It has no effect. To restart a counter, name it in `training.reset_attributes`.",
     UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",
     UNTRAINED_LAYERS: "Your code unfreezes a layer that was built frozen, and that layer does not train.",
     TEST_ROWS_IN_TRAINING: "The run holds out rows that overlap those it trains on, or has trained on.",
     NON_FINITE_PARTIES: "The run continues without a party whose updates are not finite, round after round.",
+    FLOAT32_WEIGHTS: "A float64 model gets float32 weights and targets, where the run cannot keep float64.",
 }
 """The meaning of each entry."""
 

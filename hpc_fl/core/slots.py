@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.packed import inner_tensors
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import ModelError, few
 
 LARGE_BUFFER: Final = 1 << 16
 """From this many bytes on, a buffer is built and placed like a parameter, as quantised weights need."""
@@ -129,21 +129,35 @@ class ConstantBuffer:
         self._version = _version(slot.tensor)
         self._digest = checksum(slot.tensor)
 
-    def require_unchanged(self) -> None:
-        """Raise ModelError if the buffer's contents differ from those at construction."""
+    def is_touched(self) -> bool:
+        """Return whether the buffer was written to or replaced since it was last found unchanged."""
         tensor = self.slot.tensor
-        version = _version(tensor)
-        if tensor is self._tensor and version == self._version:
-            return
+        return tensor is not self._tensor or _version(tensor) != self._version
+
+    def has_changed(self) -> bool:
+        """Return whether the buffer's contents differ from those at construction."""
+        tensor = self.slot.tensor
         if checksum(tensor) != self._digest:
-            raise ModelError(
-                f"buffer {self.slot.name} has changed, but it is treated as constant because no first pass "
-                "has changed it. If it marks an initialisation, call the model once in the function that "
-                "builds it. Otherwise give it a rule in training.buffers or FlatModel's rules: "
-                f"{{{self.slot.name}: mean}}, or local"
-            )
+            return True
         self._tensor = tensor
-        self._version = version
+        self._version = _version(tensor)
+        return False
+
+
+def require_unchanged(constants: Sequence[ConstantBuffer], rules: Mapping[str, str]) -> None:
+    """Raise ModelError if a constant buffer has changed, with the ``rules`` extended for all that have."""
+    if not any(constant.is_touched() and constant.has_changed() for constant in constants):
+        return
+    changed = [constant.slot for constant in constants if constant.has_changed()]
+    entries = [f"{slot.name}: {'mean' if slot.tensor.is_floating_point() else 'local'}" for slot in changed]
+    names = [slot.name for slot in changed]
+    entries += [f'"{pattern}": {rule}' for pattern, rule in rules.items() if pattern not in names]
+    raise ModelError(
+        f"buffer {few(names)} has changed, but it is treated as constant because no first pass has changed "
+        "it. If it marks an initialisation, call the model once in the function that builds it. Otherwise "
+        f"set 'training.buffers={{{', '.join(entries)}}}', or give FlatModel these rules. With the rule "
+        "local in place of mean, each party keeps its own."
+    )
 
 
 def _version(tensor: Tensor) -> int:

@@ -144,6 +144,7 @@ class Federation:
             at_end.callback(self.checkpointer.best.wait)  # A run that fails keeps its best round too.
             self.checkpointer.store_frozen()
             self.begin()
+            self.rounds.buffers.attributes.watch_calls()
             decision = control.begin(self.round)
             evaluations.begin(self.round, decision)
 
@@ -184,6 +185,7 @@ class Federation:
         self.rounds.halt()
         self.checkpointer.best.wait()
         self.callbacks.after_run()
+        self.rounds.buffers.attributes.stop_watching()
         self.checkpointer.finish(self.round, self._checkpoints.meta())
         self.module = self.checkpointer.module
         seconds = time.perf_counter() - began

@@ -1,38 +1,41 @@
-"""Keeps what one party's steps set in a module's Python attributes from the other parties of its rank.
+"""Gives each party of a rank its own Python attributes in the one module, as if it had a process of its own.
 
-Each party starts from the module as it was built, with what callbacks have set since. It keeps its own
-*plain values* from round to round: numbers, flags, ``requires_grad``, generators, and lists of these. Tensors
-and other objects are reset, which is right for a cache or a stored activation. A trial shows whether the
-reset changes the module's outputs, and the module is refused if it does. So is one that collects tensors,
-which may be a log or a memory bank. Keeping them for each party would put a log's samples into checkpoints.
+A party starts from the module as it was built, with what callbacks have set since, and keeps whatever its
+steps leave in attributes. Checkpoints hold only *plain values*: numbers, flags, generators, and lists of
+these. A tensor may hold samples, so it is never saved.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass
-from typing import Final
+from fnmatch import fnmatchcase
+from typing import Any, Final, Literal
+from weakref import WeakMethod
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils import _pytree as pytree
+from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.forward import read_output
-from hpc_fl.core.generators import restored_generators
-from hpc_fl.core.state import PartyStates, State
-from hpc_fl.data.batch import Batch
-from hpc_fl.errors import ModelError, few
-from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.trials.object_state import SCALARS, Change, ObjectState, Place
-from hpc_fl.models.trials.set_up import are_close
-from hpc_fl.models.trials.undo import trial
+from hpc_fl.core.memory_limit import memory_limit
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.run_warnings import recorded
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.errors import ConfigError, ModelError, few
+from hpc_fl.models.trials.object_state import SCALARS, UNSET, Change, ObjectState, Place
 from hpc_fl.training.function_state import pack_state, unpack_state
 
-_FAILED: Final = "the forward pass has failed"
+_MEMORY_SHARE: Final = 0.1
+"""The share of a rank's memory that its parties' tensors may take."""
+_RESTARTED: Final = "restarted"
+"""In a checkpoint, the key of the names of the attributes that it lacks."""
 
 
 @dataclass(frozen=True)
@@ -40,20 +43,31 @@ class AttributeRules:
     """The treatment of the attributes that a party sets.
 
     Attributes:
-        example: Returns a few samples for a trial, or None.
-        resets: Whether tensors and other objects are reset for the next party. Otherwise they stay.
-        keeps: Whether a party keeps its plain values. One that moves between ranks cannot.
-        advice: The last sentence of a refusal.
-        tries_all: Whether a plain value is kept only if a trial shows that later steps may read it.
-        whole_steps: Whether a party's steps include the loss, which may empty a list that ``forward`` fills.
+        keeps: What a party finds again in its next round.
+        resets: The patterns of ``training.reset_attributes``.
+        set_by_forward: The places that ``forward`` has set in a trial, unless it has also attached a hook.
+        copies: The number of parties whose tensors one device may have to keep.
+        local_ranks: The number of ranks that share the host's memory.
+        is_alone: Whether nothing but one party's steps and the run's evaluations touch the module.
+        has_callbacks: Whether the user's callbacks may call the model between two parties.
+        has_function: Whether a local training function trains the parties.
+        may_stay: Whether parties move between ranks although the user has not asked for that.
+        refusal_advice: Ends the refusal of a change that cannot be undone. None lets such a change stay.
+        check: Under differential privacy, raises ModelError if steps read an attribute that is reset, and
+            returns the places of the plain values that they read.
     """
 
-    example: Callable[[], Batch | None]
-    resets: bool
-    keeps: bool
-    advice: str
-    tries_all: bool = False
-    whole_steps: bool = True
+    keeps: Literal["all", "plain", "nothing"] = "all"
+    resets: tuple[str, ...] = ()
+    set_by_forward: frozenset[Place] = frozenset()
+    copies: int = 1
+    local_ranks: int = 1
+    is_alone: bool = False
+    has_callbacks: bool = False
+    has_function: bool = False
+    may_stay: bool = False
+    refusal_advice: str | None = None
+    check: Callable[[FlatModel, ObjectState], set[Place]] | None = None
 
 
 class PartyAttributes:
@@ -61,280 +75,389 @@ class PartyAttributes:
 
     Attributes:
         rules: The rules for :meth:`enter` and :meth:`leave`, which do nothing without them.
-        states: Each party's packed plain values.
+        kept: Each party's values.
+        states: What a checkpoint holds of them. :meth:`saved` brings this up to date.
     """
 
     def __init__(self, model: FlatModel) -> None:
         self._model = model
         self.rules: AttributeRules | None = None
+        self.kept: dict[int, dict[Place, object]] = {}
         self.states: PartyStates = {}
         self._start: ObjectState | None = None  # What every party starts from.
-        self._left: ObjectState | None = None  # What the last party has left, or None while one trains.
-        self._set_for_all: set[Place] = set()  # What callbacks have set since.
-        self._unkept: set[Place] = set()  # What the last party has changed, and does not keep.
-        self._ever_kept: set[Place] = set()
-        self._carried: set[Place] = set()  # The plain values that later steps are known to read.
+        self._left: dict[Place, Change] = {}  # How the module differed from that when the run last looked.
+        self._left_objects: ObjectState | None = None  # The last party's own objects, if callbacks may write.
+        self._dropped: set[Place] = set()  # What the last party has changed, and does not keep.
+        self._set_for_all: set[Place] = set()  # What callbacks have set since the last party entered.
+        self._occupant: int | None = None  # The party that has changed the module since the run last looked.
+        self._carried: set[Place] = set()  # The plain values that are kept although tensors are reset.
         self._checked: set[str] = set()
         self._checked_round = -1
+        self._hooks: list[RemovableHandle] = []
+        self._outside_calls: list[ObjectState | None] = []
 
     def enter(self, party: int) -> None:
-        """Give the module the attributes of ``party``.
+        """Give the module the attributes of ``party``."""
+        if self.rules is not None and not (self.rules.is_alone and self._occupant == party):
+            self._load(party)
+            self._occupant = party
+
+    def leave(self, party: int, round_: int, undo: Callable[[], list[Place]] | None = None) -> bool:
+        """Keep what ``party`` has set. Return whether it may have set anything.
+
+        Args:
+            party: The party that has entered, and whose weights the model holds.
+            round_: The round, from 0.
+            undo: Removes all that a local function has done to the module, and returns what it cannot.
 
         Raises:
-            ModelError: If the last party has changed an object that cannot be reset.
-        """
-        if self.rules is None:
-            return
-        unrestored = self.reset(() if self.rules.resets else self._unkept)
-        if unrestored and self.rules.resets:
-            raise self._refusal(unrestored)
-        self._load(party)
-        self._left = None
-
-    def leave(self, party: int, round_: int) -> bool:
-        """Save the plain values of ``party``, whose weights the model holds. Return whether it has set any.
-
-        Raises:
-            ModelError: If resetting the other attributes would change the party's next step.
+            ModelError: If the party's attributes cannot be kept from the other parties, or are too large.
+            ConfigError: If the party has set an attribute, and may train on another rank next.
         """
         if self.rules is None:
             return False
-        assert self._start is not None
-        changes = self._start.changes()
-        unkept = set(map(str, changes.keys() - self._to_keep(changes)))
-        # A model may begin to read an attribute after a warm-up, so rounds 1, 2, 4, 8, ... check again.
-        is_due = (round_ + 1).bit_count() == 1 and round_ != self._checked_round
-        if unkept - self._checked or (unkept and is_due):
-            self._checked |= unkept
-            self._checked_round = round_
-            self._check(changes)
-
-        kept = self._to_keep(changes)
-        self._unkept = changes.keys() - kept
-        self._store(party, {place: changes[place].value for place in kept})
-        self._left = self._record() if changes else self._start
-        return bool(changes)
-
-    def reset(self, keep: Collection[Place] = ()) -> list[Place]:
-        """Undo what parties and evaluations have set, except ``keep``. Return what cannot be undone."""
-        self._note_callbacks()
-        assert self._start is not None
-        keep = self._set_for_all.union(keep)
-        unrestored = [] if self._left is self._start else self._start.restore(keep)
-        if keep or unrestored:
-            self._start = self._record()
-        if self._set_for_all & self._ever_kept:  # A callback's value replaces each party's own.
-            for party in list(self.states):
-                values = self._values_of(party)
-                self._store(party, {place: values[place] for place in values.keys() - self._set_for_all})
-        self._set_for_all = set()
-        self._unkept = set()
-        self._left = self._start
-        return unrestored
+        return self.rules.is_alone or self._take(party, round_, undo)
 
     def clear(self) -> None:
-        """Remove the last party's attributes from the module, if a party has trained in it."""
-        if self.rules is not None and self._start is not None:
-            self.reset()
+        """Remove what parties and evaluations have set from the module, but not what callbacks have."""
+        if self.rules is None:
+            return
+        start = self._note_callbacks()
+        self.stop_watching()
+        unrestored = start.restore(self._set_for_all) if self._left else []
+        if self._set_for_all or unrestored:
+            self._start = self._record()
+        for party, values in list(self.kept.items()) if self._set_for_all else ():
+            if not self._set_for_all.isdisjoint(values):  # A callback's value replaces each party's own.
+                self._keep(
+                    party, {place: values[place] for place in values if place not in self._set_for_all}
+                )
+        self._set_for_all = set()
+        self._dropped = set()
+        self._left = {}
+        self._left_objects = None
 
     @contextmanager
     def outside_parties(self) -> Iterator[None]:
-        """Surround calls of the model, such as an evaluation, whose attributes no party may inherit.
+        """Surround calls of the model, such as an evaluation, whose attributes no party may inherit."""
+        if self.rules is None or (self.rules.is_alone and not self.rules.set_by_forward):
+            yield
+            return
+        self._begin_outside_call()
+        try:
+            yield
+        finally:
+            self._end_outside_call()
+        self.watch_calls()
 
-        The calls see the last party's plain values, but not its caches.
-        """
+    def watch_calls(self) -> None:
+        """Hook the layers with state, so that a callback's prediction counts as an evaluation."""
+        rules = self.rules
+        if (
+            rules is None
+            or not rules.has_callbacks
+            or self._hooks
+            or not (self._left or rules.set_by_forward)
+        ):
+            return
         self._note_callbacks()
-        assert self._start is not None
-        if self._unkept and self.rules is not None and self.rules.resets:
-            self._start.restore(self._set_for_all.union(self._start.changes().keys() - self._unkept))
-        yield
-        if self._left is not None and self._left.changes():
-            self._left = self._record()
+        for name in {"", *(change.layer for change in self._left.values())}:
+            with suppress(Exception):  # A scripted layer takes no hooks.
+                layer = self._model.module.get_submodule(name)
+                before = layer.register_forward_pre_hook(_Hook(self._begin_outside_call), prepend=True)
+                after = layer.register_forward_hook(_Hook(self._end_outside_call), always_call=True)
+                self._hooks += [before, after]
+        self._look()
+
+    def stop_watching(self) -> None:
+        """Remove the hooks that tell a callback's calls of the model from its assignments."""
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def saved(self) -> PartyStates:
+        """Return the parties' packed plain values, for a checkpoint."""
+        if self._occupant is not None and self.rules is not None and self.rules.is_alone:
+            self._take(self._occupant)
+        return self.states
 
     def restore(self, states: PartyStates) -> None:
-        """Load the parties' values from a checkpoint, and give the module those of the last party."""
+        """Load a result of :meth:`saved`, and warn of the attributes that it lacks."""
+        self._occupant = None
+        if self._start is not None:  # A party may have changed the module since the run last looked.
+            self._note_callbacks()
+        self.kept.clear()
         self.states.clear()
-        for party in sorted(states):
-            self.states[party] = dict(states[party])
-            self._ever_kept.update(self._values_of(party))
+        restarted: set[str] = set()
+        for party, state in states.items():
+            values = unpack_state(state, self._model.devices)
+            restarted.update(values.pop(_RESTARTED, ()))
+            self._keep(party, {Place(*place): value for place, value in values.items()})
+            self._carried.update(self.kept[party])
+        if restarted:
+            text = (
+                f"the model's attributes {', '.join(sorted(restarted))} start again, because a checkpoint "
+                "holds no tensor or object from an attribute, nor the numbers and flags that may belong to "
+                "one. To resume a tensor, use register_buffer and the rule local in training.buffers. If no "
+                "later step reads it, name it in training.reset_attributes, and the numbers are saved."
+            )
+            warnings.warn(recorded(text), stacklevel=2)
         if states:
-            self.adopt(max(states), states[max(states)])
+            self.adopt(max(states), self.kept[max(states)])
 
-    def adopt(self, party: int, state: State) -> None:
-        """Take the packed values of a party that has trained elsewhere, and give them to the module."""
-        self.reset()
-        self.states[party] = dict(state)
-        self._load(party)
-        self._left = self._record()
+    def copy_of(self, party: int) -> dict[Place, object]:
+        """Return a copy of the party's values for another thread, without those that cannot be copied."""
+        self.saved()
+        copies = {}
+        for place, value in self.kept.get(party, {}).items():
+            assert self._start is not None
+            copies[place] = UNSET
+            with suppress(Exception):
+                copies[place] = deepcopy(value, {**self._start.objects, id(UNSET): UNSET})
+        return copies
 
-    @property
-    def carried(self) -> list[str]:
-        """The names of the plain values that later steps are known to read."""
-        return sorted(map(str, self._carried))
+    def adopt(self, party: int, values: Mapping[Place, object]) -> None:
+        """Take the values of a party that has trained elsewhere, and give them to the module."""
+        if self.rules is not None and (values or self.kept.get(party)):
+            self.clear()
+            self._keep(party, values)
+            self._load(party)
+            self._look()
+            self.watch_calls()
 
     def _record(self) -> ObjectState:
-        return ObjectState(self._model.module, light=True)
+        assert self.rules is not None
+        return ObjectState(self._model.module, light=True, copies_all=self.rules.has_function)
 
-    def _note_callbacks(self) -> None:
+    def _note_callbacks(self) -> ObjectState:
+        """Note what has been set since the run last looked, and return the record that parties start from."""
+        self.saved()
         if self._start is None:
             self._start = self._record()
-            self._left = self._start
-        elif self._left is not None:
-            self._set_for_all.update(self._left.changes())
+            return self._start
+        before = self._left
+        if self._left_objects is not None:  # A callback may have emptied a list that the party has made.
+            places = list(before)
+            self._set_for_all |= {
+                places[int(place.path.split(".")[1])] for place in self._left_objects.changes()
+            }
+        self._look()
+        if self._occupant is None:  # Otherwise, an error or a deadline has ended a party's training.
+            self._set_for_all |= self._start.differing(before, self._left)
+        self._occupant = None
+        return self._start
 
-    def _values_of(self, party: int) -> dict[Place, object]:
-        values = unpack_state(self.states.get(party, {}), self._model.devices)
-        return {Place(*place): value for place, value in values.items()}
+    def _look(self) -> None:
+        """Remember how the module differs from the start, so that a callback's changes will show."""
+        assert self._start is not None
+        assert self.rules is not None
+        self._left = self._start.changes()
+        self._left_objects = self._own_objects() if self._left and self.rules.has_callbacks else None
+
+    def _own_objects(self) -> ObjectState:
+        assert self._start is not None
+        return self._start.extension([change.value for change in self._left.values()])
 
     def _load(self, party: int) -> None:
+        self.clear()
         assert self._start is not None
-        for place, value in self._values_of(party).items():
+        for place, value in self.kept.get(party, {}).items():
             self._start.assign(place, value)
 
-    def _store(self, party: int, values: Mapping[Place, object]) -> None:
-        self._ever_kept.update(values)
-        if values:
-            self.states[party] = pack_state(values, self._model.devices)
-        else:
-            self.states.pop(party, None)
-
-    def _to_keep(self, changes: Mapping[Place, Change]) -> set[Place]:
-        """Return the places whose values the party keeps."""
-        assert self.rules is not None
-        if not self.rules.keeps:
-            return set()
-        plain = _plain_places(changes)
-        # A number or a flag may describe an object in any layer, as the length of a cache does, and must then
-        # be reset with it.
-        needs_trial = self.rules.tries_all or len(plain) < len(changes)
-        return {
-            place
-            for place in plain
-            if place in self._carried
-            or place.key == "requires_grad"
-            or not (needs_trial or isinstance(changes[place].value, Tensor))
-        }
-
-    def _check(self, changes: Mapping[Place, Change]) -> None:
-        """Find the plain values that later steps read, and raise ModelError if they read anything else."""
-        assert self.rules is not None
-        batch = self.rules.example()
-        if batch is None:
-            return
-        assert self._start is not None
-        with trial(self._model.module):  # The trials inside it make no copy of the weights.
-            if self.rules.resets and self.rules.whole_steps:
-                self._require_no_growth(changes, batch)
-            if self._output_with(changes, batch)[0] is _FAILED:
-                # What the party has left may suit only its batch size, so the example leaves its own instead.
-                self._start.restore(_plain_places(changes))
-                self._output(batch)
-                changes = self._start.changes()
-            self._carried |= self._advancing(batch)
-            if self.rules.resets:
-                self._compare(changes, batch)
-
-    def _require_no_growth(self, changes: Mapping[Place, Change], batch: Batch) -> None:
-        """Raise ModelError if the party has left tensors in a place to which each call adds more."""
-        assert self.rules is not None
-        assert self._start is not None
-        with trial(self._model.module, weights=False):
-            self._start.restore(_plain_places(changes))  # A queue that is full would not grow.
-            self._output(batch)
-            # Sizes may follow a counter or a generator, so the same second call is made twice.
-            alone = self._elements_after_call(_plain_places(self._start.changes()), batch)
-            added = self._elements_after_call(self._start.changes(), batch) - alone
-        if growing := added & alone & _tensor_elements(changes):
-            raise ModelError(
-                f"the model adds tensors to {few(sorted(growing))} in every call, and the parties of a rank "
-                "share one module. If it reads them later, as from a memory bank, keep them in a buffer "
-                "(register_buffer) with the rule local in training.buffers. If they are only a log, remove "
-                "it, or accept that the returned model holds all parties' entries, without any privacy. "
-                f"{self.rules.advice}"
+    def _take(self, party: int, round_: int = 0, undo: Callable[[], list[Place]] | None = None) -> bool:
+        start = self._start
+        rules = self.rules
+        assert start is not None
+        assert rules is not None
+        self._occupant = None
+        changes = start.changes()
+        own = changes if undo is None else _without_frameworks(changes, start, rules.set_by_forward)
+        own = without_matches(own, rules.resets)
+        if rules.may_stay and (names := state_names(own)):
+            raise ConfigError(
+                f"the model sets {few(names)} in training, which a party would lose on its next rank. Set "
+                "comm.move_parties=false, or name what no later step reads in training.reset_attributes."
             )
+        if rules.keeps != "all":
+            own = self._plain_part(own, round_)
+        self._require_memory(own)
+        self._keep(party, {place: _detached(change.value, start) for place, change in own.items()})
 
-    def _elements_after_call(self, keep: Collection[Place], batch: Batch) -> Counter[str]:
-        assert self._start is not None
-        with trial(self._model.module, weights=False):
-            self._start.restore(keep)
-            self._output(batch)
-            return _tensor_elements(self._start.changes())
+        unrestored = start.irreversible(changes) if undo is None else undo()
+        if unrestored and rules.refusal_advice is not None:
+            raise ModelError(
+                f"training has changed the {few(list(map(str, unrestored)))} object in the model, which "
+                "cannot be undone for the next party. Use a counter in place of an iterator, and a buffer "
+                f"(register_buffer) with the rule local for a large tensor. {rules.refusal_advice}"
+            )
+        self._dropped = changes.keys() - own.keys()
+        for place, value in self.kept[party].items():
+            if undo is not None or value is not changes[place].value:
+                start.assign(place, value)
+        if changes:
+            self._look()
+        self.watch_calls()
+        return bool(changes)
 
-    def _compare(self, changes: Mapping[Place, Change], batch: Batch) -> None:
-        """Keep all plain values if the outputs need them, and raise ModelError if they need more."""
+    def _plain_part(self, changes: dict[Place, Change], round_: int) -> dict[Place, Change]:
+        """Return what a party keeps where its tensors are reset: under privacy, and in a stored run."""
         assert self.rules is not None
-        expected = self._output_with(changes, batch)
-        if are_close(expected, self._output_with(self._to_keep(changes), batch)):
+        assert self._start is not None
+        plain = plain_places(changes) if self.rules.keeps == "plain" else set()
+        if len(plain) == len(changes):
+            return changes
+        # A model may begin to read an attribute after a warm-up, so rounds 1, 2, 4, 8, ... check again.
+        names = set(map(str, changes))
+        is_due = (round_ + 1).bit_count() == 1 and round_ != self._checked_round
+        if self.rules.check is not None and (is_due or not names <= self._checked):
+            self._checked |= names
+            self._checked_round = round_
+            self._carried |= self.rules.check(self._model, self._start)
+        # Any other number may describe a tensor, as the length of a cache does.
+        return {place: changes[place] for place in plain if place in self._carried or place.is_freezing}
+
+    def _keep(self, party: int, values: Mapping[Place, object]) -> None:
+        self.kept[party] = dict(values)
+        if not values:
+            self.states.pop(party, None)
+        elif all(_is_plain((place.key, value)) for place, value in values.items()):
+            self.states[party] = pack_state(values, self._model.devices)
+        else:  # A flag or a pointer must not outlive the tensor or the hook that it stands for.
+            assert self._start is not None
+            names = sorted({place.attribute(self._start.layer_of(place)) for place in values})
+            self.states[party] = pack_state({_RESTARTED: names}, self._model.devices)
+
+    def _require_memory(self, changes: Mapping[Place, Change]) -> None:
+        """Raise ModelError if tensors like this party's, for all parties, would take too much of a device."""
+        assert self.rules is not None
+        assert self._start is not None
+        copies = self.rules.copies
+        if copies == 1:
             return
-        plain = _plain_places(changes) if self.rules.keeps else set()
-        if are_close(expected, self._output_with(plain, batch)):
-            self._carried |= plain
-        elif are_close(expected, self._output_with(changes, batch)):  # Otherwise the outputs are random.
-            raise self._refusal(changes.keys() - plain)
+        by_device: dict[torch.device, Counter[str]] = {}
+        for place, change in changes.items():
+            for held in self._start.new_objects(change.value):
+                if isinstance(held, np.ndarray) or (
+                    isinstance(held, Tensor) and held.layout == torch.strided
+                ):
+                    sizes = by_device.setdefault(torch.device(held.device), Counter())
+                    sizes[place.attribute(change.layer)] += held.nbytes
+        for device, sizes in by_device.items():
+            if device.type == "cuda":
+                memory = torch.cuda.get_device_properties(device).total_memory
+            else:
+                memory = memory_limit() // self.rules.local_ranks
+            if copies * sizes.total() > _MEMORY_SHARE * memory:
+                names = [name for name, _ in sizes.most_common()]
+                raise ModelError(
+                    f"each party keeps its own {few(names)} of the model. For {copies} parties that takes "
+                    f"{format_bytes(copies * sizes.total())}, which is over a tenth of this rank's "
+                    f"{format_bytes(memory)} on {device}. If no later round reads them, set "
+                    f"'training.reset_attributes=[{', '.join(map(_quoted, [*self.rules.resets, *names]))}]'. "
+                    "Otherwise use more machines, or register_buffer with the rule local in training.buffers."
+                )
 
-    def _advancing(self, batch: Batch) -> set[Place]:
-        """Return the places of the plain values that differ after two equal calls, as a counter does."""
-        with trial(self._model.module, weights=False) as record:
-            self._output(batch, gradients=True)
-            first = record.objects.changes()
-            self._output(batch, gradients=True)
-            second = record.objects.changes()
-        plain = _plain_places(first) & _plain_places(second)
-        return {place for place in plain if not _are_equal(first[place].value, second[place].value)}
+    def _begin_outside_call(self) -> None:
+        own_objects = None
+        if not self._outside_calls:
+            start = self._note_callbacks()
+            if dropped := self._dropped - self._set_for_all:
+                start.restore(self._left.keys() - dropped)
+                self._dropped = set()
+            # The call may write into a tensor or a list that the last party has made, and keeps.
+            own_objects = self._left_objects or self._own_objects()
+        self._outside_calls.append(own_objects)
 
-    def _output_with(self, keep: Collection[Place], batch: Batch) -> list[object]:
-        """Return the outputs in the present mode and in evaluation, with only the attributes in ``keep``."""
-        assert self._start is not None
-        module = self._model.module
-        outputs = []
-        for evaluates in (False, True):
-            with trial(module, weights=False):
-                self._start.restore(keep)
-                if evaluates:
-                    module.eval()  # An override may clear a cache.
-                outputs.append(self._output(batch))
-        return outputs
+    def _end_outside_call(self) -> None:
+        if self._outside_calls and (own_objects := self._outside_calls.pop()) is not None:
+            own_objects.restore()
+            self._look()
 
-    def _output(self, batch: Batch, *, gradients: bool = False) -> object:
-        copied = batch.to(self._model.input_device).map(torch.clone)
-        try:
-            with torch.set_grad_enabled(gradients), restored_generators(), eager_trial():
-                output = read_output(self._model.run(copied.inputs, copied.targets))
-        except Exception:
-            return _FAILED
-        return pytree.tree_map_only(Tensor, torch.clone, output)
 
-    def _refusal(self, places: Collection[Place]) -> ModelError:
-        assert self.rules is not None
-        return ModelError(
-            f"the model keeps {few(sorted(set(map(str, places))))} from one call for the next, and the "
-            "parties of a rank share one module. Make it a buffer (register_buffer) with the rule local in "
-            "training.buffers, or compute it in every call, as GCNConv(cached=False) does. "
-            f"{self.rules.advice}"
+class _Hook:
+    """A module's hook that calls a method. Its copy in a copy or a pickle of the module does nothing."""
+
+    def __init__(self, method: Callable[[], None] | None = None) -> None:
+        self._method = None if method is None else WeakMethod(method)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hook, ()
+
+    def __call__(self, *_: object) -> None:
+        if not torch.compiler.is_compiling() and self._method is not None and (method := self._method()):
+            method()
+
+
+def without_matches(changes: Mapping[Place, Change], patterns: Collection[str]) -> dict[Place, Change]:
+    """Return the changes but those of the attributes that a pattern names. ``*.name`` includes the root's."""
+
+    def matches(place: Place, layer: str) -> bool:
+        names = (str(place), place.attribute(layer), f".{place.attribute(layer)}")
+        return any(fnmatchcase(name, pattern) for pattern in patterns for name in names)
+
+    return {place: change for place, change in changes.items() if not matches(place, change.layer)}
+
+
+def state_names(changes: Mapping[Place, Change]) -> list[str]:
+    """Return the changed attributes' names, apart from texts, in which transformers notes its task."""
+    state = {place: change for place, change in changes.items() if not isinstance(change.value, str)}
+    return sorted({place.attribute(change.layer) for place, change in state.items()})
+
+
+def is_attachment(place: Place, value: object) -> bool:
+    """Return whether a change is a hook, a wrapper, a layer or a class, and not data."""
+    if place.path.endswith(("._modules", "._parameters")) or "_hooks" in f"{place.path}.{place.key}":
+        return True
+    return any(callable(leaf) or isinstance(leaf, RemovableHandle) for leaf in pytree.tree_leaves(value))
+
+
+def _without_frameworks(
+    changes: Mapping[Place, Change], start: ObjectState, set_by_forward: Collection[Place]
+) -> dict[Place, Change]:
+    """Return a local function's changes without trainers, hooks, wrappers, and what came with them."""
+    attached = {place for place, change in changes.items() if is_attachment(place, change.value)}
+    # A trainer holds the model, and would keep its optimiser alive for each party.
+    trainers = {place for place, change in changes.items() if start.holds_layer(change.value)}
+
+    def came_with_them(place: Place, value: object) -> bool:
+        if place in set_by_forward:
+            return False
+        # A flag may say that the hook or the wrapper is in place.
+        return bool(attached and isinstance(value, bool)) or bool(
+            (attached or trainers) and start.lacks(place)
         )
 
+    own = {place: change for place, change in changes.items() if place not in attached | trainers}
+    own = {place: change for place, change in own.items() if not came_with_them(place, change.value)}
+    # A function may freeze layers for one call. Only with a flag or a counter can it do so once for all.
+    return {} if all(place.is_freezing for place in own) else own
 
-def _plain_places(changes: Mapping[Place, Change]) -> set[Place]:
-    return {place for place, change in changes.items() if _is_plain(place.key) and _is_plain(change.value)}
+
+def _detached(value: object, start: ObjectState) -> object:
+    """Return a value without the autograd graph of its tensors. A view of a parameter stays one."""
+
+    def has_graph(tensor: object) -> bool:
+        is_computed = isinstance(tensor, Tensor) and tensor.grad_fn is not None
+        return is_computed and not isinstance(getattr(tensor, "_base", None), nn.Parameter)
+
+    tensors: list[Any] = list(filter(has_graph, start.new_objects(value)))
+    for tensor in tensors:
+        with suppress(RuntimeError):  # A view cannot be detached in place.
+            tensor.detach_()
+    if any(map(has_graph, tensors)):
+        return pytree.tree_map_only(has_graph, Tensor.detach, value)
+    return value
 
 
-def _tensor_elements(changes: Mapping[Place, Change]) -> Counter[str]:
-    """Count the elements of the tensors and arrays that are reset, by attribute or by whole container."""
-    elements = Counter[str]()
-    assigned = {str(place) for place, change in changes.items() if place.path == change.layer}
-    for place in changes.keys() - _plain_places(changes):
-        value, layer = changes[place]
-        is_attribute = place.path == layer
-        name = str(place if is_attribute else Place(place.path))
-        if name in assigned and not is_attribute:  # The module no longer holds this container.
-            continue
-        arrays = (leaf for leaf in pytree.tree_leaves(value) if isinstance(leaf, Tensor | np.ndarray))
-        elements[name] += sum(array.numel() if isinstance(array, Tensor) else array.size for array in arrays)
-    return elements
+def _quoted(name: str) -> str:
+    return f'"{name}"'
+
+
+def plain_places(changes: Mapping[Place, Change]) -> set[Place]:
+    """Return the places whose values a checkpoint can hold for any number of parties."""
+    return {place for place, change in changes.items() if _is_plain((place.key, change.value))}
 
 
 def _is_plain(value: object) -> bool:
-    """Return whether a value consists of scalars, which a checkpoint can hold for any number of parties."""
     if type(value) is dict:
         return all(map(_is_plain, value.items()))
     if isinstance(value, list | tuple):
@@ -342,9 +465,3 @@ def _is_plain(value: object) -> bool:
     if type(value) is Tensor:
         return value.numel() == 1 and not torch._C._functorch.is_functorch_wrapped_tensor(value)
     return type(value) in SCALARS or isinstance(value, np.integer | np.floating | np.bool_)
-
-
-def _are_equal(first: object, second: object) -> bool:
-    # Texts are compared, because NaN would differ from itself.
-    texts = [repr(pytree.tree_map_only(Tensor, Tensor.item, value)) for value in (first, second)]
-    return texts[0] == texts[1]

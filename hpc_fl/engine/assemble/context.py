@@ -11,6 +11,7 @@ from functools import partial
 from math import ceil
 from typing import Any
 
+import torch
 from torch import nn
 
 from hpc_fl import data
@@ -30,7 +31,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data.arrays import as_run_data
-from hpc_fl.data.precision import find_blurred, with_float64_inputs
+from hpc_fl.data.precision import find_blurred, with_float64
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
@@ -42,7 +43,7 @@ from hpc_fl.engine.assemble.data.refusals import require_usable_data
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import require_no_other_division, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
-from hpc_fl.engine.assemble.models.attributes import check_attributes
+from hpc_fl.engine.assemble.models.attributes import attribute_rules, find_state
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
@@ -58,6 +59,7 @@ from hpc_fl.engine.assemble.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes, with_group_size
+from hpc_fl.engine.assemble.training.users_loss import with_users_loss
 from hpc_fl.engine.assemble.training.work import (
     make_work,
     measure_speeds,
@@ -68,6 +70,7 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.components import has_parameter, make_components
 from hpc_fl.engine.plan.resolve import with_collective, with_training
+from hpc_fl.engine.plan.stable_rate import with_stable_rate
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord
@@ -78,6 +81,7 @@ from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.objectives.losses import LossFunction
 
 _Opened = data.Dataset | data.LocalData
 
@@ -192,6 +196,7 @@ def assemble_run(
     kept: KeptModule | None = None,
     local: LocalFunction | None = None,
     evaluate: EvaluationFunction | None = None,
+    loss: LossFunction | None = None,
     unset: Sequence[str] = (),
     own_schedule: ScheduleSection | None = None,
     callbacks: Sequence[Callback] = (),
@@ -213,6 +218,7 @@ def assemble_run(
         kept: Has the module of an earlier session, which is used again unless the model is split.
         local: The local training function from Python, if any.
         evaluate: The evaluation function from Python, if any.
+        loss: The loss function from Python, if any.
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
         own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
         callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
@@ -235,12 +241,12 @@ def assemble_run(
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
     reader = data_reader(asked, dataset, before)
-    local = local_function(asked, local)
+    given = _FromPython(model is not None, local_function(asked, local), own_schedule, callbacks)
     evaluate = evaluation_function(asked, evaluate)
 
     def read(round_: int) -> _Opened:
         round_data = open_data(lambda: _as_begun(reader(round_), before))
-        return with_float64_inputs(round_data) if float64 else round_data
+        return with_float64(round_data, built.dtype) if float64 else round_data
 
     float64 = False  # `read` sees the change below, so data that are reloaded get the model's precision.
 
@@ -264,19 +270,19 @@ def assemble_run(
         # 2. Build the module.
         built = module_for_parties(asked, components, model, parties, world, kept, before)
         on_built(built)
+        built = with_users_loss(asked, built, parties.dataset, loss, resumed=before.resumed)
 
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
         # standardised, which float32 holds well.
         if takes_float64(built.module) and parties.recipe is None and parties.linked is None:
             parties.close()
             float64 = True
-            parties = parties_of(with_float64_inputs(opened), transport, device, placement, before)
-        if not before.resumed:
+            parties = parties_of(with_float64(opened, built.dtype), transport, device, placement, before)
+        if not before.resumed and built.dtype == torch.float32:
             _require_precision(asked, opened.name, parties, world, float64=float64)
         del opened  # The parties hold what they need, so the rest of the data can be freed.
 
         # 3. Put the model on its devices, and build the local training.
-        given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
             placed = place_model(
                 asked, components, built, parties, world, transport, party, before, callbacks
@@ -398,13 +404,21 @@ def _with_training(
     # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
     state_costs_privacy = secret is not None and secret.rate is None
     with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
-        kept_attributes = check_attributes(
-            placed, transport, accepted, state_costs_privacy=state_costs_privacy
-        )
+        found = find_state(placed, accepted, state_costs_privacy=state_costs_privacy)
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
-    may_have_state = bool(kept_attributes) or SHARED_ATTRIBUTES in config.accept
+    may_have_state = bool(found.names) or SHARED_ATTRIBUTES in config.accept
     training_placement, store = place_training(
-        config, algorithm.strategy, parties, flat, work, given.callbacks, transport, kept_attributes
+        config, algorithm.strategy, parties, flat, work, given.callbacks, transport, found.names
+    )
+    attributes = attribute_rules(
+        placed,
+        transport,
+        accepted,
+        found,
+        visits=config.rounds * cohort.expected(),
+        moves=training_placement.division is not None,
+        is_stateless=state_costs_privacy and not may_have_state,
+        has_callbacks=bool(given.callbacks),
     )
     executors = ExecutorContext(
         config=config,
@@ -418,8 +432,7 @@ def _with_training(
         function=given.local,
         party_names=parties.names,
         accepted=accepted,
-        moves_parties=training_placement.division is not None,
-        keeps_attributes=may_have_state or not state_costs_privacy,
+        attributes=attributes,
         resumed=placed.before.resumed,
         graphs=choice.graphs,
     )
@@ -474,8 +487,9 @@ def _plan_training(
     built = placed.built
     stages = placed.stages
 
-    work = make_work(config, placed.algorithm.strategy, built.trial, parties, transport, given.schedule)
+    work = make_work(config, placed.algorithm.strategy, built, parties, transport, given.schedule)
     require_one_reading(config, built, work.loss, parties, transport, placed.before)
+    work = work if given.own_model else with_stable_rate(work, config, parties.store, transport)
     work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     speeds = config.training.speeds
@@ -495,7 +509,6 @@ def _plan_training(
         expected=cohort.expected(),
         split=stages is not None,
         memory=GroupMemory(placed.buffers, sample_bytes(parties.store), transport.local_size),
-        own_hooks=placed.buffers.own_hooks,
         own_callbacks=bool(given.callbacks),
         resumed=placed.before.resumed,
     )

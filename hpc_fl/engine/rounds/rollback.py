@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from torch import Tensor
 
@@ -26,14 +27,19 @@ class PartyStateRollback:
     def __init__(self) -> None:
         # For each tracked dictionary: the live states, those from before the round, and ``from_host``.
         self._tracked: list[tuple[PartyStates, PartyStates, FromHost | None]] = []
+        self._replaced: list[tuple[PartyStates, PartyStates, None]] = []
 
     def track(self, states: PartyStates, from_host: FromHost | None = None) -> None:
         """Include a live dictionary of party states. With ``from_host``, earlier tensors wait on the host."""
         self._tracked.append((states, {}, from_host))
 
+    def track_replaced(self, states: dict[int, dict[Any, Any]]) -> None:
+        """Include a live dictionary of any values by party, which no strategy changes in place."""
+        self._replaced.append((states, {}, None))
+
     def begin(self, parties: Sequence[int]) -> None:
         """Remember the current tensors of these parties. Only those that wait on the host are copied."""
-        for states, before, from_host in self._tracked:
+        for states, before, from_host in (*self._tracked, *self._replaced):
             for party in states.keys() & parties:
                 if from_host is None:
                     before[party] = dict(states[party])
@@ -52,7 +58,7 @@ class PartyStateRollback:
 
     def end(self, parties: Sequence[int], counted: Container[int]) -> None:
         """Revert the state of the parties that are not in ``counted``, and commit that of the others."""
-        for states, before, from_host in self._tracked:
+        for states, before, from_host in (*self._tracked, *self._replaced):
             if states or before:
                 for party in parties:
                     previous: dict[str, Tensor] | None = before.pop(party, None)

@@ -1,9 +1,8 @@
 """The executor that hands each party's local training to the user's own function."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
-from functools import partial
 from math import isfinite, nan
 from typing import Any, Literal, TypeAlias
 
@@ -17,11 +16,8 @@ from hpc_fl.core.flat.casts import UncastTensors
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
-from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
-from hpc_fl.models.trials.object_state import ObjectState, Place
+from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.models.trials.preserve import Digest, digest_in_place
-from hpc_fl.models.trials.repeated_initialisation import initialised_by, layers_with_flags, writing_calls
-from hpc_fl.models.trials.restarted_counters import CounterCheck
 from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
@@ -38,8 +34,8 @@ from hpc_fl.training.seeding import Stream
 class LocalContext:
     """The third argument of a local training function.
 
-    Keep what must last in ``state``, which is copied to host memory when the function returns. Changes to the
-    model's attributes, hooks, layers and random generators are undone then, and added buffers are removed.
+    Keep what must survive a resume in ``state``, which is copied to host memory when the function returns.
+    The party keeps the data in the model's attributes, but trainers, hooks and added layers are removed.
     A cast to another floating-point dtype is undone after the trained values are taken. Adding or replacing
     a parameter, changing a frozen one or advancing an iterator in the model is an error.
 
@@ -144,10 +140,8 @@ LocalFunction: TypeAlias = Callable[[nn.Module, Batches, LocalContext], Any]
 class FunctionExecutor(LoopExecutor):
     """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop.
 
-    The parties share one module, so whatever the function changes besides the weights is undone after it.
-    ``form`` is the value of ``training.batches``. With ``first_call_advice``, which ends the message, a layer
-    is refused if it initialises the trained weights again. With ``counter_advice``, so is one whose counter
-    starts again.
+    The parties share one module, so whatever the function changes besides the weights is undone after it,
+    and the party gets its attributes back. ``form`` is the value of ``training.batches``.
     """
 
     def __init__(
@@ -160,17 +154,11 @@ class FunctionExecutor(LoopExecutor):
         *,
         form: Literal["loader", "converted"] | None = None,
         party_names: Sequence[str] = (),
-        first_call_advice: str | None = None,
-        counter_advice: str | None = None,
     ) -> None:
         super().__init__(model, store, work, buffers)
         self._function = function
         self._form = form
         self._party_names = party_names
-        self._first_call_advice = first_call_advice
-        self._counter_advice = counter_advice
-        self._counters = CounterCheck(model.module)
-        self._undone: list[Place] | None = None  # What the function's first call has set.
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
         self._frozen = self._parameters.keys() & model.frozen().keys()
@@ -180,7 +168,7 @@ class FunctionExecutor(LoopExecutor):
     ) -> Iterator[Trained]:
         # Recorded for each call, so that what a callback sets between rounds stays.
         self._model.module.train()
-        self._buffers.attributes.reset()
+        self._buffers.attributes.clear()
         self._untouched = ObjectState(self._model.module)
         self._constants = self._digests()
         yield from super().train(party_ids, received, round_, hook)
@@ -197,8 +185,7 @@ class FunctionExecutor(LoopExecutor):
         buffers = self._buffers
         optimizer = self._work.optimizer
         seed_generators(key(feed.seed, Stream.LOCAL, feed.round_, party_id), model.devices)
-        model.load(received)
-        buffers.enter(party_id)
+        self._enter(party_id, received)
         devices = tuple(dict.fromkeys([model.input_device, *model.devices]))
         state = unpack_state(buffers.function_state.get(party_id, {}), devices)
         rate = optimizer.learning_rate(feed.round_)
@@ -206,25 +193,22 @@ class FunctionExecutor(LoopExecutor):
         context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer, name)
 
         try:
-            writes: dict[str, partial[Any]] = {}
             with ExitStack() as opened:
                 cast_for = model.module if self._form is None else None
                 batches = Batches(feed, party_id, self.before_step, opened, model.input_device, cast_for)
                 metrics: dict[str, float] = {}
                 if len(batches):
-                    if self._counter_advice is not None:
-                        opened.enter_context(self._counters.watching(party_id))
-                    with self._watching_layers(feed.round_) as writes:
-                        metrics = self._call(batches, context, received)
+                    metrics = self._call(batches, context, received)
             has_state = state or party_id in buffers.function_state
             # The state may hold views of the weights, which are about to be overwritten with the update.
             packed = pack_state(state, devices) if has_state else None
             is_valid = not len(batches) or buffers.leave(party_id)
             # A loss of NaN marks a party whose local state has become non-finite.
             loss = metrics.pop("loss", 0.0) if is_valid else nan
-        finally:
-            unrestored = list(map(str, self._untouched.restore()))
-        self._require_harmless_undo(unrestored, writes)
+        except BaseException:
+            self._untouched.restore()
+            raise
+        buffers.attributes.leave(party_id, feed.round_, self._untouched.restore)
 
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
@@ -234,65 +218,19 @@ class FunctionExecutor(LoopExecutor):
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
 
-    def _require_harmless_undo(self, unrestored: list[str], writes: dict[str, partial[Any]]) -> None:
-        """Raise ModelError if undoing the function's attributes has failed, or changes the training."""
-        if unrestored:
-            raise ModelError(
-                f"training.local: the function has changed the {few(unrestored)} object in the model, "
-                "which cannot be undone for the next party. Create it in the function, or use context.state."
-            )
-        if not writes and not self._counters.has_call_to_judge:
-            return
-        with self._isolation.party(self._model.input_device):  # Both checks call layers again.
-            initialised = initialised_by(self._model.module, writes)
-            counters = self._counters.restarted()
-        if initialised:
-            raise ModelError(
-                f"the model initialises {few(initialised)} at its first call, and so again in each call of "
-                f"local=, after which its attributes are undone. {FIRST_CALL_ADVICE} Make that call in "
-                f"training mode. {self._first_call_advice}"
-            )
-        if counters:
-            raise ModelError(
-                f"the model advances {few(counters)} in every call, but its attributes are undone after "
-                "each call of local=, so every round starts from the same value. To keep counting, make the "
-                "number a buffer (register_buffer) with the rule local in training.buffers, and draw random "
-                "numbers from torch's global generator. If the value is a round's statistic, or your "
-                f"function resets it, the restart is harmless. {self._counter_advice}"
-            )
-
-    @contextmanager
-    def _watching_layers(self, round_: int) -> Iterator[dict[str, partial[Any]]]:
-        """Yield the :func:`writing_calls` of the layers whose flags are undone.
-
-        The first call of the function shows these layers. They are watched in one call after round 0.
-        """
-        if self._first_call_advice is None:
-            yield {}
-        elif self._undone is None:
-            yield {}
-            self._undone = list(self._untouched.changes())
-        elif round_ and self._undone:
-            module = self._model.module
-            with writing_calls(module, layers_with_flags(module, self._undone)) as calls:
-                yield calls
-            self._undone = []
-        else:
-            yield {}
-
     def _call(self, batches: Batches, context: LocalContext, received: Tensor) -> dict[str, float]:
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
         uncast = UncastTensors(model)
         had_adapters = hasattr(model.module, "peft_config")  # PEFT sets it on a model that it changes.
-        requires_grad = {name: parameter.requires_grad for name, parameter in self._parameters.items()}
+        requires_grad = {name: self._parameters[name].requires_grad for name in self._frozen}
         for name in self._frozen:  # No update carries these, even if a callback has unfrozen them.
             self._parameters[name].requires_grad_(False)
         try:
             with torch.enable_grad(), self._isolation.party(model.input_device), model.casting(cache=False):
                 metrics = _as_metrics(self._function(model.module, batches, context))
         finally:
-            # Undo any freezing or unfreezing by the function, and drop its gradients.
+            # Undo any unfreezing of what is not exchanged, and drop the function's gradients.
             for name, parameter in model.module.named_parameters():
                 if parameter.requires_grad and name in self._frozen:
                     self._buffers.unfrozen.add(name)

@@ -221,19 +221,22 @@ MEDDLING = {
 
 @pytest.mark.parametrize("change", MEDDLING)
 def test_what_a_function_does_to_the_model_object_reaches_no_other_party(tmp_path, change):
-    draws = set()
+    draws = {0: set(), 1: set()}
 
     def local(model, batches, context):
         metrics = plain(model, batches, context)
-        draws.add(_draws(model))
-        MEDDLING[change](model)
+        draws[context.round].add(_draws(model))
+        # A party keeps data, so it changes those only in its last round. Hooks and layers are always removed.
+        if context.round or change not in ("layers", "containers", "values", "slots"):
+            MEDDLING[change](model)
         return metrics
 
-    found, records = train(tmp_path / "meddling", local, "rounds=2", model=Adjustable)
-    expected, expected_records = train(tmp_path / "plain", plain, "rounds=2", model=Adjustable)
+    found, _ = train(tmp_path / "meddling", local, "rounds=2", model=Adjustable)
+    expected, _ = train(tmp_path / "plain", plain, "rounds=2", model=Adjustable)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert records[-1]["loss"] == expected_records[-1]["loss"]
-    assert len(draws) == 1
+    # The parties' copies of a generator start equal, and each continues.
+    assert len(draws[0]) == len(draws[1]) == 1
+    assert draws[0] != draws[1]
 
 
 @pytest.mark.parametrize(

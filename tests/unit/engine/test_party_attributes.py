@@ -1,7 +1,11 @@
 """Trial passes leave no trace, and each party has the attributes of its own copy of the model."""
 
+import gc
+import itertools
 import json
+import pickle
 import random
+import weakref
 from collections import deque
 from copy import deepcopy
 from functools import partial
@@ -10,6 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+import yaml
 from laws.training_laws import QUIET
 from support.dying_ranks import Death, train_with_deaths
 from torch import nn
@@ -17,7 +22,8 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.forward import PLAIN_CALL
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.models.trials.object_state import ObjectState
 from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up
 from hpc_fl.models.trials.undo import trial
 
@@ -159,11 +165,6 @@ def carries_in_place(net, hidden):
     return result
 
 
-def carries_its_batch(net, hidden):
-    net.state = hidden if net.state is None else hidden + net.state.detach()
-    return net.state
-
-
 def caches_its_input(net, hidden):
     return hidden - net.cache.setdefault("mean", hidden.detach().mean(0))
 
@@ -186,6 +187,36 @@ def adds_to_a_dictionary(net, hidden):
 def adds_to_a_tensor(net, hidden):
     net.bank = torch.cat([net.bank, hidden.detach()])
     return hidden
+
+
+def carries_in_an_array(net, hidden):
+    net.state[-1] += hidden.detach().mean(0).numpy() / 4
+    return hidden + torch.tensor(net.state[-1])
+
+
+def carries_through_data(net, hidden):
+    net.state.data[:4] += hidden.detach().mean(0) / 4
+    return hidden + net.state[:4]
+
+
+def reads_a_bank(net, hidden):
+    vars(net).setdefault("bank", []).append(hidden.detach().mean(0))  # Evaluations add to it too.
+    return hidden - torch.stack(net.bank).mean(0)
+
+
+def adds_an_edge(net, hidden):
+    net.neighbours[70].add(len(net.neighbours[70]))
+    return hidden * (1 + len(net.neighbours[70]) / 5)
+
+
+def caches_a_view(net, hidden):
+    if "values" not in vars(net):
+        net.values = net.body.bias.detach()
+    return hidden + net.values
+
+
+def draws_from_torch(net, hidden):
+    return hidden * (1 + torch.rand((), generator=net.generator))
 
 
 def stores_more_in_each_step(net, hidden):
@@ -213,6 +244,35 @@ MODELS = {
     "frozen later": partial(Net, freezes_later, steps=0),
 }
 CARRYING = partial(Net, carries, steps=0, state=torch.zeros(4))
+CARRIERS = {
+    "assigned": CARRYING,
+    "in place": partial(Net, carries_in_place, state=torch.zeros(4)),
+    "large": partial(Net, carries_in_place, state=torch.zeros(1 << 16)),
+    "read in evaluation": partial(Net, normalises, state=torch.zeros(4)),
+}
+TENSOR_MODELS = CARRIERS | {
+    "dictionary": partial(Net, caches_its_input, cache={}),
+    "read after a warm-up": partial(Net, partial(carries, after=7), steps=0, state=torch.zeros(4)),
+    "large array": partial(Net, carries_in_an_array, state=np.zeros((8000, 4), np.float32)),
+    "written through data": partial(Net, carries_through_data, state=torch.zeros(1 << 16)),
+    "bank": partial(Net, reads_a_bank, bank=[]),
+    "bank that forward creates": partial(Net, reads_a_bank),
+    "adjacency sets": partial(Net, adds_an_edge, neighbours={node: {node} for node in range(100)}),
+    "view of a weight": partial(Net, caches_a_view),
+    "torch generator": partial(Net, draws_from_torch, generator=torch.Generator()),
+}
+LOADER = {"training": TRAINING | {"batches": "loader"}}
+
+
+def steps(model, batches, _context):
+    for x, y in batches:
+        model.zero_grad()
+        nn.functional.cross_entropy(model(x), y).backward()
+        torch.optim.SGD(model.parameters(), lr=0.1).step()
+
+
+def resetting(*patterns):
+    return {"training": TRAINING | {"reset_attributes": list(patterns)}}
 
 
 def train(model, folder, *, ranks=1, sites=SITES, settings=None, **arguments):
@@ -242,10 +302,221 @@ def fedavg(model, cohorts=(range(4),) * 3, before_round=lambda _: None):
 
 
 @pytest.mark.every_case
+@pytest.mark.parametrize("way", ["loop", "local", "a rank each"])
+@pytest.mark.parametrize("name", MODELS | TENSOR_MODELS)
+def test_a_run_gives_the_weights_of_separate_copies(name, way, tmp_path):
+    model = (MODELS | TENSOR_MODELS)[name]
+    arguments = {"loop": {}, "local": {"local": steps, "settings": LOADER}, "a rank each": {"ranks": 4}}[way]
+    modules = iter([model() for _ in X])  # Ranks that are threads share torch's generator.
+    trained = train(lambda: next(modules), tmp_path, **arguments)
+    torch.testing.assert_close(trained.state_dict(), fedavg(model))
+
+
+@pytest.mark.parametrize("mode", [{"overlap": True}, {"topology": "ring"}], ids=["background", "gossip"])
+def test_a_party_keeps_its_tensors_in_other_modes_as_it_keeps_a_local_buffer(mode, tmp_path):
+    with_buffer = partial(Net, carries, steps=0, state=nn.Buffer(torch.zeros(4), persistent=False))
+    rule = {"training": TRAINING | {"buffers": {"state": "local"}}}
+    expected = train(with_buffer, tmp_path / "buffer", settings={"exchange": mode} | rule)
+    trained = train(CARRYING, tmp_path / "attribute", settings={"exchange": mode})
+    torch.testing.assert_close(trained.state_dict(), expected.state_dict())
+
+
+@pytest.mark.every_case
+@pytest.mark.filterwarnings("ignore:the model's attributes")
 @pytest.mark.parametrize("name", MODELS)
 def test_a_resumed_run_gives_the_weights_of_separate_copies(name, tmp_path):
-    train(MODELS[name], tmp_path, settings={"rounds": 2})
-    torch.testing.assert_close(train(MODELS[name], tmp_path).state_dict(), fedavg(MODELS[name]))
+    settings = resetting("*.stored")
+    train(MODELS[name], tmp_path, settings=settings | {"rounds": 2})
+    trained = train(MODELS[name], tmp_path, settings=settings)
+    torch.testing.assert_close(trained.state_dict(), fedavg(MODELS[name]))
+
+
+@pytest.mark.parametrize("ranks", [1, 4])
+def test_a_checkpoint_has_no_samples_and_a_resume_names_what_starts_again(ranks, tmp_path, recwarn):
+    class Remembering(Net):
+        def forward(self, x):
+            self.last = x
+            return super().forward(x)
+
+    model = partial(Remembering, carries, steps=0, state=torch.zeros(4))
+    train(model, tmp_path, ranks=ranks, settings={"rounds": 2})
+    stored = b"".join(file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    assert not any(row.numpy().tobytes() in stored for row in X.flatten(0, 1))
+
+    visits = itertools.count()
+
+    def restarts_in_the_third_round(copy):
+        if next(visits) >= 2 * len(X):
+            copy.steps = 0
+            copy.state = torch.zeros(4)
+
+    trained = train(model, tmp_path)
+    torch.testing.assert_close(trained.state_dict(), fedavg(model, before_round=restarts_in_the_third_round))
+    assert trained.steps == STEPS
+    assert any("last, state, steps start again" in str(warning.message) for warning in recwarn)
+    assert any("register_buffer" in str(warning.message) for warning in recwarn)
+
+
+def test_a_rank_with_one_party_saves_its_counter(tmp_path):
+    train(MODELS["counter"], tmp_path, ranks=4, settings={"rounds": 2})
+    torch.testing.assert_close(train(MODELS["counter"], tmp_path).state_dict(), fedavg(MODELS["counter"]))
+
+
+def test_a_rank_with_one_party_does_not_walk_the_module_in_each_round(tmp_path, monkeypatch):
+    walks = []
+    changes = ObjectState.changes
+    monkeypatch.setattr(ObjectState, "changes", lambda record: walks.append(1) or changes(record))
+
+    def walks_in(rounds):
+        walks.clear()
+        settings = {"rounds": rounds, "evaluate": {"every": 100}, "checkpoint": {"every": 100}}
+        train(CARRYING, tmp_path / str(rounds), sites={"a": SITES["a"]}, settings=settings)
+        return len(walks)
+
+    assert walks_in(3) == walks_in(9)
+
+
+def test_a_table_of_plain_values_is_not_visited_row_by_row(tmp_path, monkeypatch):
+    visited = []
+    record = ObjectState._record
+    monkeypatch.setattr(ObjectState, "_record", lambda *given: visited.append(1) or record(*given))
+
+    def visits_with(nodes):
+        visited.clear()
+        neighbours = {node: {"edges": {node + 1, node + 2}} for node in range(nodes)}
+        train(partial(Net, counts_and_stores, steps=0, neighbours=neighbours), tmp_path / str(nodes))
+        return len(visited)
+
+    assert visits_with(100) == visits_with(2000)
+
+
+@pytest.mark.parametrize("shape", [(8, 4), (2, 4, 4)], ids=["whole", "view"])
+def test_a_stored_activation_is_kept_without_its_graph(shape, tmp_path):
+    graphs = []
+
+    def stores(net, hidden):
+        if net.training and net.steps and net.steps % STEPS == 0:
+            graphs.extend([net.stored[0].grad_fn, net.helper.value.grad_fn])
+        net.stored = (hidden if hidden.shape == shape else hidden.view(2, -1, 4),)
+        net.helper = SimpleNamespace(value=2 * hidden)
+        return counts(net, hidden)
+
+    train(partial(Net, stores, steps=0), tmp_path)
+    assert len(graphs) >= 2 * 2 * len(X)
+    assert not any(graphs)
+
+
+def test_tensors_above_a_tenth_of_the_memory_stop_the_run_with_a_setting_that_helps(tmp_path, monkeypatch):
+    model = MODELS["counter and activation"]
+    activations = len(X) * X[0].nbytes
+    monkeypatch.setattr("hpc_fl.training.party_attributes.memory_limit", lambda: 10 * activations + 1)
+    train(model, tmp_path / "fits")
+    monkeypatch.setattr("hpc_fl.training.party_attributes.memory_limit", lambda: 10 * activations - 1)
+    with pytest.raises(ModelError, match=r"keeps its own stored.*training.reset_attributes") as raised:
+        train(model, tmp_path / "refused")
+    assert not (tmp_path / "refused" / "metrics.jsonl").read_text()
+    advised = hpc_fl.load_config(None, [str(raised.value).split("'")[-2]]).training.reset_attributes
+    trained = train(model, tmp_path / "reset", settings=resetting(*advised))
+    torch.testing.assert_close(trained.state_dict(), fedavg(model))
+
+
+@pytest.mark.parametrize("ranks", [1, 4])
+def test_a_named_attribute_starts_again_in_each_round(ranks, tmp_path):
+    expected = fedavg(CARRYING, before_round=lambda copy: setattr(copy, "state", torch.zeros(4)))
+    trained = train(CARRYING, tmp_path, ranks=ranks, settings=resetting("sta*"))
+    torch.testing.assert_close(trained.state_dict(), expected)
+
+
+def test_an_excluded_party_gets_its_earlier_attributes_back(tmp_path):
+    seen = []
+
+    def local(model, batches, context):
+        if context.party == 0:
+            seen.append((model.steps, bool(model.state.isfinite().all())))
+            if context.round == 1:
+                model.state = model.state * torch.nan
+        steps(model, batches, context)
+
+    train(CARRYING, tmp_path, settings=LOADER, local=local)
+    assert seen == [(0, True), (STEPS, True), (STEPS, True)]
+
+
+@pytest.mark.parametrize("attaches", ["trainer", "wrapper"])
+def test_a_party_keeps_its_tensors_but_no_trainer_or_wrapper(attaches, tmp_path):
+    optimizers = []
+
+    def local(model, batches, context):
+        gc.collect()
+        assert not any(optimizer() for optimizer in optimizers)
+        assert not hasattr(model, "is_fitted")
+        model.is_fitted = True
+        optimizer = context.optimizer(model.parameters())
+        optimizers.append(weakref.ref(optimizer))
+        if attaches == "trainer":
+            model.trainer = SimpleNamespace(strategy=SimpleNamespace(model=model), optimizer=optimizer)
+        elif not model.is_wrapped:
+            model.forward = partial(lambda forward, _, x: forward(x), model.forward, optimizer)
+            model.is_wrapped = True
+        assert ("forward" in vars(model)) == model.is_wrapped
+        steps(model, batches, context)
+
+    model = partial(CARRYING, trainer=None, is_wrapped=False)
+    trained = train(model, tmp_path, settings=LOADER | {"rounds": 2}, local=local)
+    torch.testing.assert_close(trained.state_dict(), fedavg(model, (range(4),) * 2))
+
+
+def test_a_counter_in_another_method_continues_under_both_functions(tmp_path):
+    seen = []
+
+    def local(model, _batches, _context):
+        model.steps += 1
+        seen.append(model.steps)
+
+    train(MODELS["counter"], tmp_path, settings=LOADER, local=local, evaluate=lambda *_: {"loss": 0.0})
+    assert seen == [1] * 4 + [2] * 4 + [3] * 4
+
+
+@pytest.mark.parametrize("hook", ["before_round", "on_trained", "after_evaluation"])
+def test_a_callback_that_predicts_changes_no_party(hook, tmp_path):
+    model = partial(Net, reads_a_bank)
+    module = model()
+
+    def predict(*_):
+        module(X[0])
+        pickle.loads(pickle.dumps(module))(X[0])
+
+    callback = type("Preview", (hpc_fl.Callback,), {hook: predict})()
+    trained = train(lambda: module, tmp_path, callbacks=[callback])
+    torch.testing.assert_close(trained.state_dict(), fedavg(model))
+    assert not trained._forward_hooks | trained._forward_pre_hooks
+
+
+def test_a_party_does_not_move_once_the_loss_has_set_an_attribute(tmp_path, caplog):
+    def counts_later(net, hidden):
+        if len(hidden) == len(Y) and hidden.requires_grad:  # No trial has such a batch.
+            net.steps += 1
+        return hidden
+
+    model = partial(Net, counts_later, steps=0)
+    with pytest.raises((ConfigError, SystemExit)) as raised:
+        train(model, tmp_path / "moving", ranks=2, settings=SAMPLED)
+    assert "comm.move_parties=false" in f"{caplog.text} {raised.value}"
+    train(model, tmp_path / "home", ranks=2, settings=SAMPLED | {"comm": {"move_parties": False}})
+
+
+def test_one_error_has_the_whole_setting_for_spectral_norm(tmp_path):
+    def model():
+        layers = nn.Sequential(*(nn.utils.spectral_norm(nn.Linear(4, width)) for width in (4, 4, 2)))
+        layers.register_buffer("seen", torch.zeros(()))
+        return layers
+
+    functions = {"local": steps, "evaluate": lambda *_: {"loss": 0.0}}
+    training = LOADER["training"] | {"buffers": {"*een": "local"}}
+    with pytest.raises(ModelError, match=r"training\.buffers") as raised:
+        train(model, tmp_path / "refused", settings={"training": training}, **functions)
+    rules = hpc_fl.load_config(None, [str(raised.value).split("'")[1]]).training.buffers
+    assert rules["*een"] == "local"
+    train(model, tmp_path / "advised", settings={"training": training | {"buffers": rules}}, **functions)
 
 
 @pytest.mark.parametrize(
@@ -324,6 +595,17 @@ def test_what_a_callback_sets_holds_for_all_parties(tmp_path):
     torch.testing.assert_close(train(lambda: module, tmp_path, callbacks=[Reset()]).state_dict(), expected)
 
 
+def test_what_a_callback_writes_in_place_holds_for_all_parties(tmp_path):
+    module = CARRYING()
+
+    class Reset(hpc_fl.Callback):
+        def before_round(self, round_):
+            module.state.zero_()
+
+    expected = fedavg(CARRYING, before_round=lambda copy: copy.state.zero_())
+    torch.testing.assert_close(train(lambda: module, tmp_path, callbacks=[Reset()]).state_dict(), expected)
+
+
 def test_a_layer_that_the_first_call_creates_trains_and_the_counter_starts_at_zero(tmp_path):
     model = partial(Net, creates_a_layer, is_built=False, steps=0)
     expected = fedavg(
@@ -332,29 +614,39 @@ def test_a_layer_that_the_first_call_creates_trains_and_the_counter_starts_at_ze
     torch.testing.assert_close(train(model, tmp_path).state_dict(), expected)
 
 
+@pytest.mark.parametrize("numbers", [partial(itertools.count, 1), lambda: iter(range(1, 1000))])
+def test_an_iterator_is_refused_only_if_parties_would_share_it(numbers, tmp_path):
+    def model():
+        net = Net(lambda net, hidden: hidden * (1 + next(net.count) / 100))
+        net.count = numbers()
+        return net
+
+    with pytest.raises(ModelError, match=r"changed the count.*cannot be undone.*shared_attributes"):
+        train(model, tmp_path / "shared")
+    train(model, tmp_path / "alone", ranks=4)
+    train(model, tmp_path / "accepted", settings={"accept": ["shared_attributes", "counters_restart"]})
+
+
 @pytest.mark.every_case
-@pytest.mark.parametrize(
-    "model",
-    [
-        CARRYING,
-        partial(Net, carries_in_place, state=torch.zeros(4)),
-        partial(Net, carries_in_place, state=torch.zeros(1 << 16)),
-        partial(Net, carries_its_batch, state=None),
-        partial(Net, caches_its_input, cache={}),
-        partial(Net, normalises, state=torch.zeros(4)),
-        lambda: Net(lambda net, hidden: hidden * next(net.count), count=iter(range(1, 1000))),
-    ],
-    ids=["assigned", "in place", "large", "per sample", "dictionary", "read in evaluation", "iterator"],
-)
-def test_state_that_cannot_be_kept_apart_is_refused_before_the_first_round(model, tmp_path):
-    with pytest.raises(ModelError, match=r"keeps (state|cache|count).*rule local"):
-        train(model, tmp_path)
-    assert not (tmp_path / "metrics.jsonl").exists()
+@pytest.mark.parametrize("name", CARRIERS)
+def test_a_private_run_refuses_a_carried_tensor(name, tmp_path):
+    with pytest.raises(ModelError, match=r"keeps (state|cache).*differential privacy.*reset_attributes"):
+        train(CARRIERS[name], tmp_path, settings=PRIVATE)
+    assert not (tmp_path / "metrics.jsonl").read_text()
 
 
-def test_state_that_is_read_only_after_a_warm_up_is_refused_then(tmp_path):
+def test_a_private_run_refuses_state_that_is_read_only_after_a_warm_up(tmp_path):
     with pytest.raises(ModelError, match="keeps state"):
-        train(partial(Net, partial(carries, after=6), steps=0, state=torch.zeros(4)), tmp_path)
+        train(
+            partial(Net, partial(carries, after=6), steps=0, state=torch.zeros(4)), tmp_path, settings=PRIVATE
+        )
+
+
+def test_a_private_run_returns_no_activation_and_resets_what_is_named(tmp_path):
+    trained = train(MODELS["counter and activation"], tmp_path / "stored", settings=PRIVATE)
+    assert trained.steps == 3 * STEPS
+    assert not hasattr(trained, "stored") or len(trained.stored) != len(Y)  # An evaluation has fewer rows.
+    assert not train(CARRYING, tmp_path / "reset", settings=PRIVATE | resetting("state")).state.any()
 
 
 @pytest.mark.every_case
@@ -369,12 +661,11 @@ def test_state_that_is_read_only_after_a_warm_up_is_refused_then(tmp_path):
     ],
     ids=["list", "queue", "arrays", "dictionary", "tensor"],
 )
-def test_a_bank_that_is_not_read_yet_is_refused_and_a_log_can_be_accepted(adds, bank, tmp_path):
+def test_a_private_run_refuses_a_bank_that_is_not_read_yet(adds, bank, tmp_path):
     model = partial(Net, adds, bank=bank)
-    with pytest.raises(ModelError, match=r"adds tensors to bank in.*rule local.*log.*shared_attributes"):
-        train(model, tmp_path / "refused")
-    trained = train(model, tmp_path / "accepted", settings={"accept": ["shared_attributes"]})
-    torch.testing.assert_close(trained.state_dict(), fedavg(model))
+    with pytest.raises(ModelError, match=r"adds tensors to bank in.*shared_attributes"):
+        train(model, tmp_path / "refused", settings=PRIVATE)
+    train(model, tmp_path / "accepted", settings=PRIVATE | {"accept": ["shared_attributes"]})
 
 
 def test_a_list_that_the_rest_of_the_step_empties_is_no_bank(tmp_path):
@@ -385,21 +676,41 @@ def test_a_list_that_the_rest_of_the_step_empties_is_no_bank(tmp_path):
         return adds_to_a_list(net, hidden)
 
     model = partial(Net, adds_until_backward, bank=[])
-    torch.testing.assert_close(train(model, tmp_path).state_dict(), fedavg(model))
+    train(model, tmp_path, settings=PRIVATE)
 
 
 def test_the_advice_for_carried_state_gives_the_weights_of_separate_copies(tmp_path):
     model = partial(Net, carries, steps=0, state=nn.Buffer(torch.zeros(4), persistent=False))
     trained = train(model, tmp_path / "a", settings={"training": TRAINING | {"buffers": {"state": "local"}}})
     torch.testing.assert_close(trained.state_dict(), fedavg(CARRYING))
-    train(CARRYING, tmp_path / "b", settings={"accept": ["shared_attributes"]})
 
 
-def test_a_run_that_began_before_the_refusal_resumes(tmp_path):
-    train(partial(Net, lambda _, hidden: hidden), tmp_path, settings={"rounds": 1})
+@pytest.mark.parametrize("local", [None, steps], ids=["loop", "local"])
+def test_a_stored_run_keeps_the_old_rule(local, tmp_path):
+    def counts_and_carries(net, hidden):
+        return carries(net, hidden, after=STEPS + 1) * (1 + net.steps / 5)
+
+    def old_rule(copy):
+        copy.state = torch.zeros(4)
+        if local is not None:
+            copy.steps = 0
+
+    # The old rule has saved the counter, and nothing under a local function.
+    settings = (
+        resetting("state")
+        if local is None
+        else {"training": LOADER["training"] | {"reset_attributes": ["*"]}}
+    )
+    model = partial(Net, counts_and_carries, steps=0, state=torch.zeros(4))
+    train(model, tmp_path, settings=settings | {"rounds": 1}, local=local)
     file = tmp_path / "versions.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 14}))
-    train(CARRYING, tmp_path)
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 15}))
+    for file in tmp_path.glob("config.*"):
+        tree = yaml.safe_load(file.read_text())
+        tree["training"]["reset_attributes"] = []
+        file.write_text(yaml.safe_dump(tree))
+    trained = train(model, tmp_path, settings=None if local is None else LOADER, local=local)
+    torch.testing.assert_close(trained.state_dict(), fedavg(model, before_round=old_rule))
 
 
 def test_a_stored_run_whose_model_vmap_now_refuses_resumes_with_the_loop(tmp_path):
@@ -411,10 +722,6 @@ def test_a_stored_run_whose_model_vmap_now_refuses_resumes_with_the_loop(tmp_pat
     train(partial(Net, lambda _, hidden: hidden, features={}), tmp_path, settings=settings | {"rounds": 1})
     model = partial(Net, stores_in_a_dictionary, features={})
     torch.testing.assert_close(train(model, tmp_path, settings=settings).state_dict(), fedavg(model))
-
-
-def test_a_party_with_a_module_of_its_own_may_carry_any_state(tmp_path):
-    torch.testing.assert_close(train(CARRYING, tmp_path, ranks=4).state_dict(), fedavg(CARRYING))
 
 
 def test_a_buffer_that_the_first_call_fills_from_its_samples_is_refused(tmp_path):

@@ -96,6 +96,31 @@ def test_an_attribute_that_no_step_reads_keeps_the_amplification(tmp_path, monke
     assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_attributes_are_reset_in_every_round_while_the_accountant_assumes_no_state(
+    ranks, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("hpc_fl.privacy.account.epsilon_of", lambda *_: 0.1)
+    found = []
+
+    class Noting(nn.Linear):
+        def forward(self, x):
+            if self.training and len(x) == 7:  # Only a real step has this size, so no trial sees the state.
+                found.append(hasattr(self, "is_noted"))
+                self.is_noted = True
+            return super().forward(x)
+
+    x = torch.randn(30, 5, generator=torch.Generator().manual_seed(0))
+    data = hpc_fl.from_arrays("rows", x, torch.arange(30) % 2, x, torch.arange(30) % 2, classes=2)
+    training = {"steps": 1, "batch_size": 7, "executor": "loop"}
+    cohort = {"name": "uniform", "size": 1}
+    asked = sampled(rounds=4, partition="shuffle", parties=2, cohort=cohort, training=training)
+    arguments = {"model": lambda: Noting(5, 2), "dataset": data, "run_dir": tmp_path}
+    run_ranks(ranks, lambda transport: hpc_fl.train(asked, transport=transport, **arguments))
+    assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
+    assert found == [False] * 4
+
+
 class Centring(nn.Linear):
     last_mean = 0.0
 

@@ -16,7 +16,6 @@ from hpc_fl.config import Config
 from hpc_fl.config.accept import (
     FIRST_CALL,
     NOISE_WITHOUT_GUARANTEE,
-    RESTARTED_COUNTERS,
     SHARED_ATTRIBUTES,
     TEST_ROWS_IN_TRAINING,
     TWO_SITES,
@@ -37,7 +36,6 @@ _REFUSED_SINCE: Final = {
     UNDECLARED_MESSAGES: 15,
     SHARED_ATTRIBUTES: 15,
     FIRST_CALL: 15,
-    RESTARTED_COUNTERS: 15,
     UNSHARED_FROZEN: 15,
     UNTRAINED_LAYERS: 15,
 }

@@ -64,6 +64,10 @@ class ResumeInfo:
     """Those releases continued without such a party. Unlike ``accepted``, this is equal on all ranks."""
     unnamed_sites: Annotated[bool, _BeforeFormat(15)] = False
     """Those releases dropped the names of a function's sites, so a number in the weights was an id."""
+    float32_weights: Annotated[bool, _BeforeFormat(16)] = False
+    """Those releases held the global weights and the targets of a float64 model in float32."""
+    resets_tensors: Annotated[bool, _BeforeFormat(16)] = False
+    """Those releases kept only a party's plain attributes, and none under ``training.local``."""
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()

@@ -1,30 +1,42 @@
-"""Sets the rules for the attributes that ``forward`` sets, and tries them before the first round."""
+"""Decides what each party keeps of the attributes that its steps set in the model."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import replace
-from functools import partial
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 import torch
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config import Config
 from hpc_fl.config.accept import SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.placement import why_parties_stay
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore, Request
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.placed_model import PlacedModel
 from hpc_fl.models.compiled import eager_trial
+from hpc_fl.models.trials.object_state import ObjectState, Place
 from hpc_fl.models.trials.undo import trial
-from hpc_fl.training.party_attributes import AttributeRules, PartyAttributes
+from hpc_fl.privacy.attributes import AttributeTrial
+from hpc_fl.training.party_attributes import AttributeRules, is_attachment, state_names, without_matches
 
 _TRIAL_SAMPLES: Final = 4
+
+
+class FoundState(NamedTuple):
+    """What a trial call has set in the model's attributes.
+
+    Attributes:
+        names: The attributes that each party must keep, which tie it to its rank and end an amplification.
+        places: See ``set_by_forward`` of :class:`AttributeRules`.
+    """
+
+    names: tuple[str, ...] = ()
+    places: frozenset[Place] = frozenset()
 
 
 def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transport) -> bool:
@@ -32,76 +44,113 @@ def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transp
     return len(sizes) > transport.size or len(store.party_ids) > 1
 
 
-def attribute_rules(
-    config: Config,
-    store: PartyStore,
-    accepted: Collection[str],
-    *,
-    shares_module: bool,
-    moves: bool,
-    keeps: bool = True,
-) -> AttributeRules | None:
-    """Return the rules of the built-in loop, or None for a pipeline, whose trace sets no attribute.
-
-    A party keeps no numbers or flags if it ``moves`` between ranks, or without ``keeps``.
-    """
-    if config.parallel.splits and config.parallel.trace is not False:
-        return None
-    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
-    if moves:
-        advice = f"A party keeps numbers and flags only with comm.move_parties=false. {advice}"
-    return AttributeRules(
-        example=partial(store.example, _TRIAL_SAMPLES),
-        resets=shares_module and SHARED_ATTRIBUTES not in accepted,
-        keeps=keeps and not moves,
-        advice=advice,
-    )
-
-
-def check_attributes(
-    placed: PlacedModel, transport: Transport, accepted: Collection[str], *, state_costs_privacy: bool
-) -> list[str]:
-    """Return the attributes that each party must keep, as far as a step of one party shows.
-
-    With ``state_costs_privacy``, every model is tried, since the accountant needs the answer before round 1.
+def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_privacy: bool) -> FoundState:
+    """Call the model in a trial, if it sets attributes or if the accountant must know whether it does.
 
     Raises:
-        ModelError: If the model carries a tensor from call to call, which the next party would get.
+        ModelError: With ``state_costs_privacy``, if the model carries a tensor from call to call.
     """
     config = placed.config
-    store = placed.parties.store
     model = placed.flat
-    shares_module = parties_share_module(placed.parties.sizes, store, transport)
-    rules = attribute_rules(config, store, accepted, shares_module=shares_module, moves=False)
-    is_needed = placed.built.sets_attributes and shares_module and config.mode is not Mode.VERTICAL
+    resets = config.training.reset_attributes
+    is_needed = placed.built.sets_attributes and config.mode is not Mode.VERTICAL
     if state_costs_privacy:
         is_needed = config.training.local is None and SHARED_ATTRIBUTES not in accepted
-    if not is_needed or rules is None or not store.counts.any():
-        return []
-
-    # Where keeping a value has a price, the trial must tell a counter from a value that no step reads.
-    may_move = transport.size > 1 and why_parties_stay(config) is None
-    rules = replace(rules, tries_all=may_move or state_costs_privacy, whole_steps=False)
-    if state_costs_privacy:  # A party that has the module to itself carries state in it too.
-        rules = replace(rules, resets=True)
+    if not is_needed or _is_traced(placed) or not placed.parties.store.counts.any():
+        return FoundState()
 
     # Each of two batches finds what a step on the other has left.
-    batches = _two_batches(store)
-    carried: set[str] = set()
+    batches = _two_batches(placed.parties.store)
+    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+    carried: set[Place] = set()
     for first, second in (batches, batches[::-1]):
         with trial(model.module):
-            # What a local function sets is reset in any case, but the parties' scores share the module.
-            model.module.train(config.training.local is None)
-            attributes = PartyAttributes(model)
-            attributes.rules = replace(rules, example=partial(second.map, torch.clone))
-            attributes.enter(0)
+            model.module.train()
+            start = ObjectState(model.module, light=True)
             batch = first.to(model.input_device).map(torch.clone)
             with suppress(Exception), torch.set_grad_enabled(state_costs_privacy), eager_trial():
                 model.run(batch.inputs, batch.targets)
-            attributes.leave(0, 0)
-            attributes.enter(1)
-        carried.update(attributes.carried)
-    return sorted(carried)
+            changes = without_matches(start.changes(), resets)
+            if not state_costs_privacy:
+                attaches = any(is_attachment(place, change.value) for place, change in changes.items())
+                # A stored run that asks for moving parties has been allowed to move them.
+                moves = placed.before.resets_tensors and config.comm.move_parties
+                return FoundState(
+                    () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
+                )
+            if changes:
+                carried |= AttributeTrial(model, start, second, resets, advice).carried(keeps_plain=True)
+    return FoundState(tuple(sorted(map(str, carried))))
+
+
+def attribute_rules(
+    placed: PlacedModel,
+    transport: Transport,
+    accepted: Collection[str],
+    found: FoundState,
+    *,
+    visits: int,
+    moves: bool,
+    is_stateless: bool,
+    has_callbacks: bool,
+) -> AttributeRules | None:
+    """Return the rules for the parties' attributes, or None for a pipeline, whose trace sets no attribute.
+
+    Args:
+        placed: The model and its parties.
+        transport: The ranks that train.
+        accepted: The cases that the run does not refuse.
+        found: The result of :func:`find_state`.
+        visits: The expected number of times that some party trains in the whole run.
+        moves: Whether a party may train on another rank in each round.
+        is_stateless: Whether the accountant assumes that parties carry no state.
+        has_callbacks: Whether the user has given this rank a callback.
+    """
+    config = placed.config
+    store = placed.parties.store
+    resets = config.training.reset_attributes
+    has_function = config.training.local is not None
+    if _is_traced(placed) and not has_function:
+        return None
+    is_stateless &= not has_function  # The accountant takes every local function to have state.
+    is_stored = placed.before.resets_tensors
+    shares_module = parties_share_module(placed.parties.sizes, store, transport)
+    separates = (shares_module or is_stateless) and SHARED_ATTRIBUTES not in accepted
+    is_checked = separates and is_private(config) and not has_function
+    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+
+    keeps: Literal["all", "plain", "nothing"] = "all"
+    if moves or is_stateless or (is_stored and has_function):
+        keeps = "nothing"
+    elif is_checked or (is_stored and separates):
+        keeps = "plain"
+
+    def check(model: FlatModel, start: ObjectState) -> set[Place]:
+        if (batch := store.example(_TRIAL_SAMPLES)) is None:
+            return set()
+        calls = AttributeTrial(model, start, batch, resets, advice)
+        calls.require_no_growth()
+        return calls.carried(keeps_plain=keeps == "plain")
+
+    # In these cases, the run must act on the module after each of the party's rounds.
+    needs_walk = has_function or has_callbacks or resets or is_private(config)
+    return AttributeRules(
+        keeps=keeps,
+        resets=resets,
+        set_by_forward=found.places,
+        copies=max(1, min(len(store.party_ids), visits // transport.size)),
+        local_ranks=transport.local_size,
+        is_alone=not (shares_module or needs_walk or config.mode.trains_in_background),
+        has_callbacks=has_callbacks,
+        has_function=has_function,
+        may_stay=moves and not (config.comm.move_parties or is_stored),
+        refusal_advice=advice if separates else None,
+        check=check if is_checked else None,
+    )
+
+
+def _is_traced(placed: PlacedModel) -> bool:
+    return placed.config.parallel.splits and placed.config.parallel.trace is not False
 
 
 def _two_batches(store: PartyStore) -> list[Batch]:

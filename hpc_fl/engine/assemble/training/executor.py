@@ -14,7 +14,7 @@ from hpc_fl import data
 from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import FIRST_CALL, RESTARTED_COUNTERS, UNSHARED_FROZEN, how_to_accept
+from hpc_fl.config.accept import UNSHARED_FROZEN, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
@@ -24,7 +24,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES
-from hpc_fl.engine.assemble.models.attributes import attribute_rules, parties_share_module
+from hpc_fl.engine.assemble.models.attributes import parties_share_module
 from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
@@ -48,6 +48,7 @@ from hpc_fl.training.executors.hogwild import HogwildExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.objectives.objective import reads_batches
+from hpc_fl.training.party_attributes import AttributeRules
 
 _LOOP: Final = LoopExecutor.name
 
@@ -68,8 +69,7 @@ class ExecutorContext:
         function: The user's local training function, if any.
         party_names: The parties' names by id for that function, if they have any.
         accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
-        moves_parties: Whether a party may train on another rank in each round.
-        keeps_attributes: Whether a party may keep the numbers and flags that its steps set in the model.
+        attributes: The rules for what a party's steps set in the model's attributes, if they can set any.
         resumed: Whether the run has begun, perhaps in a release whose vmap executor took more models.
         graphs: The plan of the executor ``graphs``, if that trains.
     """
@@ -85,8 +85,7 @@ class ExecutorContext:
     function: LocalFunction | None = None
     party_names: tuple[str, ...] = ()
     accepted: frozenset[str] = frozenset()
-    moves_parties: bool = False
-    keeps_attributes: bool = True
+    attributes: AttributeRules | None = None
     resumed: bool = False
     graphs: GraphPlan | None = None
 
@@ -106,7 +105,6 @@ def choose_executor(
     expected: int,
     split: bool,
     memory: GroupMemory,
-    own_hooks: bool = False,
     own_callbacks: bool = False,
     resumed: bool = False,
 ) -> auto.ExecutorChoice:
@@ -124,7 +122,6 @@ def choose_executor(
         expected: The expected number of parties in a round.
         split: Whether the model is split over devices or ranks.
         memory: Tells how many parties fit on a GPU at once.
-        own_hooks: Whether one of the user's callbacks takes part in local training.
         own_callbacks: Whether the user has given this rank a callback.
         resumed: Whether the run has begun.
 
@@ -164,11 +161,12 @@ def choose_executor(
             rounds=config.rounds,
             sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
             progress=config.telemetry.progress,
-            own_hooks=own_hooks or isinstance(config.strategy, Custom),
+            own_hooks=isinstance(config.strategy, Custom),
+            own_callbacks=own_callbacks,
             graphs=verdict.plan,
         )
     if choice.name != VmapExecutor.name:
-        choice = replace(choice, remark=verdict.remark, graphs=verdict.plan)
+        choice = replace(choice, remark=verdict.remark or choice.remark, graphs=verdict.plan)
     if choice.threads is not None:
         torch.set_num_threads(choice.threads)
     return choice
@@ -215,21 +213,13 @@ def make_executor(
     store = context.store
     assert training.executor != "auto", "choose_executor resolves auto"
     context.forecast(work)
+    buffers.attributes.rules = context.attributes
     if context.function is not None:
         function = context.function
         if context.stages is not None:
             function = context.stages.around(function)
         return FunctionExecutor(
-            model,
-            store,
-            work,
-            buffers,
-            function,
-            form=training.batches,
-            party_names=context.party_names,
-            # A run that calls the model has tried its first call.
-            first_call_advice=None if context.config.calls_model else _advice_of_check(FIRST_CALL, context),
-            counter_advice=_advice_of_check(RESTARTED_COUNTERS, context),
+            model, store, work, buffers, function, form=training.batches, party_names=context.party_names
         )
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")  # Raises for other models.
@@ -243,16 +233,8 @@ def make_executor(
 
     executor = _gradient_executor(context, model, work, buffers)
 
-    # Parties that share the module must not see what another has left in its attributes or frozen parameters.
+    # Parties that share the module must not see what another has left in its frozen parameters.
     shares_module = parties_share_module(context.sizes, store, context.transport)
-    buffers.attributes.rules = attribute_rules(
-        context.config,
-        store,
-        context.accepted,
-        shares_module=shares_module,
-        moves=context.moves_parties,
-        keeps=context.keeps_attributes,
-    )
     executor.watch = make_frozen_watch(
         model,
         store,
@@ -261,13 +243,6 @@ def make_executor(
         on_other_change=partial(_report_unshared_frozen, context),
     )
     return executor
-
-
-def _advice_of_check(entry: str, context: ExecutorContext) -> str | None:
-    """Return how to accept what a check of the local function finds, or None if the run omits that check."""
-    if entry in context.accepted or context.stages is not None:  # One rank of a split cannot repeat a call.
-        return None
-    return how_to_accept(entry, context.config.accept)
 
 
 def _report_unshared_frozen(context: ExecutorContext, text: str) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torch import Tensor
 
 from hpc_fl.core.state import State
+from hpc_fl.models.trials.object_state import Place
 from hpc_fl.training.executor import Executor, LocalBuffers, StepHook, Trained
 from hpc_fl.training.executors.loop import LoopExecutor
 
@@ -28,7 +29,7 @@ class BackgroundResult:
     buffers: State | None
     function_state: State | None = None
     function_metrics: dict[str, float] | None = None
-    attributes: State | None = None
+    attributes: dict[Place, object] = field(default_factory=dict)
 
 
 class BackgroundTrainer:
@@ -79,7 +80,8 @@ class BackgroundTrainer:
     def begin(self) -> None:
         """Give the thread the parties' current local buffers. Call this before the thread starts."""
         self._thread_buffers.restore(self._buffers.state())
-        self._thread_buffers.attributes.restore(self._buffers.attributes.states)
+        for party in self._buffers.attributes.kept:
+            self._thread_buffers.attributes.adopt(party, self._buffers.attributes.copy_of(party))
         self._thread_buffers.function_rounding = self._buffers.function_rounding
         states = self._buffers.function_state.items()
         self._thread_buffers.function_state = {party: dict(state) for party, state in states}
@@ -97,7 +99,7 @@ class BackgroundTrainer:
             (party,) = trained.party_ids
             function_state = buffers.function_state.get(party)
             function_metrics = buffers.function_metrics.pop(party, None)
-            attributes = buffers.attributes.states.get(party)
+            attributes = buffers.attributes.copy_of(party)
             yield BackgroundResult(
                 trained, buffers.state().get(party), function_state, function_metrics, attributes
             )
@@ -111,6 +113,5 @@ class BackgroundTrainer:
             self._buffers.function_state[party] = dict(result.function_state)
         if result.function_metrics is not None:
             self._buffers.function_metrics[party] = result.function_metrics
-        if result.attributes is not None:
-            self._buffers.attributes.adopt(party, result.attributes)
+        self._buffers.attributes.adopt(party, result.attributes)
         return result.trained

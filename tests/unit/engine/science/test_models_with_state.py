@@ -2,8 +2,6 @@
 
 import logging
 import random
-from copy import deepcopy
-from functools import partial
 
 import numpy as np
 import pytest
@@ -94,14 +92,6 @@ class TrainingActNorm(ActNorm):
         return super().forward(x) if self.training else nn.Linear.forward(self, x)
 
 
-class CountingMaxNorm(MaxNorm):
-    steps = 0
-
-    def forward(self, x):
-        self.steps += 1
-        return super().forward(x) if self.training else nn.Linear.forward(self, x)
-
-
 def one_step(model, _batches, _context):
     model(X).sub(Y).square().mean().backward()
     torch.optim.SGD(model.parameters(), 0.1).step()
@@ -124,81 +114,12 @@ def assert_two_plain_steps(trained, model):
 
 
 @pytest.mark.parametrize("assigns", [False, True])
-def test_an_initialisation_that_each_local_call_repeats_is_refused_with_advice_that_helps(train, assigns):
+def test_a_layer_initialises_itself_only_once_under_both_functions(train, assigns):
     def model():
         torch.manual_seed(0)
         return nn.Sequential(TrainingActNorm(0, assigns=assigns))
 
-    def called_once():
-        module = model()
-        module(X)
-        return module
-
-    def sets_the_flag(module, batches, context):
-        if context.round:
-            module[0].is_initialised = 1
-        one_step(module, batches, context)
-
-    with pytest.raises(ModelError, match=r"initialises 0.bias at its first call.*Call the model once"):
-        own_functions(train, model)
-    assert_two_plain_steps(own_functions(train, called_once), model)
-    assert_two_plain_steps(own_functions(train, model, local=sets_the_flag), model)
-    own_functions(train, model, "accept=[initialisation_at_first_call]")
-
-
-@pytest.mark.parametrize("assigns", [False, True])
-def test_a_constraint_beside_a_counter_is_no_initialisation(train, assigns):
-    def model():
-        torch.manual_seed(0)
-        return CountingMaxNorm(assigns=assigns)
-
-    assert_two_plain_steps(own_functions(train, model, "accept=[counters_restart]"), model)
-
-
-@pytest.mark.parametrize("flag", [None, torch.tensor(0)], ids=["none", "tensor"])
-def test_a_repeated_initialisation_is_found_behind_other_flags(train, flag):
-    class Flagged(nn.Linear):
-        def forward(self, x):
-            if self.training and not self.done:
-                self.bias.data.fill_(x.mean())
-                self.done = True if self.done is None else self.done.fill_(1)
-            return super().forward(x)
-
-    model = Flagged(X.shape[1], Y.shape[1])
-    model.done = deepcopy(flag)
-    with pytest.raises(ModelError, match="initialises bias at its first call"):
-        own_functions(train, lambda: model)
-
-
-def test_a_constraint_in_every_second_step_is_no_initialisation(train):
-    class Periodic(nn.Linear):
-        steps = 0
-
-        def forward(self, x):
-            if self.training and self.steps % 2 == 0:
-                self.weight.data /= self.weight.data.norm() + 1
-            self.steps += 1
-            return super().forward(x)
-
-    def four_steps(model, batches, context):
-        for _ in range(4):
-            model.zero_grad()
-            one_step(model.train(), batches, context)
-
-    expected = Periodic(X.shape[1], Y.shape[1])
-    trained = own_functions(train, partial(deepcopy, expected), "accept=[counters_restart]", local=four_steps)
-    for _ in range(2):
-        four_steps(expected, None, None)
-    torch.testing.assert_close(trained.state_dict(), expected.state_dict())
-
-
-def test_a_model_without_a_flag_gets_no_hooks(train):
-    def sets_an_attribute(model, batches, context):
-        model.round = context.round
-        assert not model._forward_hooks | model._forward_pre_hooks
-        one_step(model, batches, context)
-
-    own_functions(train, partial(nn.Linear, X.shape[1], Y.shape[1]), local=sets_an_attribute)
+    assert_two_plain_steps(own_functions(train, model), model)
 
 
 class Binned(nn.Embedding):
@@ -316,13 +237,13 @@ def test_an_attribute_that_cannot_be_read_ends_no_run(train, kind):
     assert train(model, local=regression).loss == expected.loss
 
 
-def test_what_a_tuple_without_a_length_holds_is_restored(train):
+def test_what_a_tuple_without_a_length_holds_is_the_partys_own(train):
     def model():
         module = nn.Linear(4, 1)
         module.label = Irrep([[]])
         return module
 
-    assert train(model, local=lambda module, *_: module.label[0].append(1)).model.label[0] == []
+    assert train(model, local=lambda module, *_: module.label[0].append(1)).model.label[0] == [1, 1]
 
 
 @pytest.mark.parametrize(
