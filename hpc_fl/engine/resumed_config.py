@@ -37,13 +37,13 @@ def config_for_resume(
     """Return the configuration with which to resume the run in ``folder``.
 
     Unset keys and automatic choices, such as the executor or the codec, keep their stored values, so that the
-    result is bitwise identical to an uninterrupted run. Only a split replaces the executor, by ``loop``.
+    result is bitwise identical to an uninterrupted run. A split or a callback may replace the executor.
 
     Args:
         folder: The run folder. If it holds no run, ``config`` is returned unchanged.
         config: The requested configuration.
         given: The objects ("model", "data") that are passed from Python this time.
-        own_callbacks: Whether the user passes callbacks this time, beside which ``auto`` replays no graphs.
+        own_callbacks: Whether the user passes callbacks this time, beside which ``auto`` takes the loop.
 
     Raises:
         ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
@@ -71,12 +71,9 @@ def config_for_resume(
         stored["evaluate"]["every"]
     )
     splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
-    if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
-        stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
-    if config.training.executor == "auto" and own_callbacks and stored["training"]["executor"] == "graphs":
-        stored["training"]["executor"] = "loop"
-    if config.training.executor == "graphs" and stored["training"]["executor"] == "loop":
-        stored["training"]["executor"] = "graphs"  # Both give the same results.
+    stored["training"]["executor"] = _executor_from_now_on(
+        config.training.executor, stored["training"]["executor"], splits=splits, own_callbacks=own_callbacks
+    )
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
@@ -110,6 +107,14 @@ def config_for_resume(
     return resumed
 
 
+def _executor_from_now_on(requested: str, stored: str, *, splits: bool, own_callbacks: bool) -> str:
+    """Return the stored executor, unless the loop takes over, as it can from any, or hands over to graphs."""
+    freezes_callbacks = own_callbacks and stored in ("vmap", "graphs")
+    if requested == "loop" or (requested == "auto" and (splits or freezes_callbacks)):
+        return "loop"
+    return "graphs" if requested == "graphs" and stored == "loop" else stored
+
+
 def _names_function_now(key: str, config: Config, kept: Config) -> bool:
     """Return whether the section ``key`` names a user's function in ``config``, and did not in ``kept``."""
     return isinstance(getattr(config, key), Custom) and not isinstance(getattr(kept, key), Custom)
@@ -123,8 +128,8 @@ def _adopt_functions(stored: dict[str, Any], requested: dict[str, Any], sections
     for section in sections:
         common = {key: stored[section][key] for key in DataSection.model_fields if key in stored[section]}
         stored[section] = common | {key: requested[section][key] for key in Custom.model_fields}
-    for section, key in (("training", "local"), ("evaluate", "function")):
-        if stored[section][key] == FROM_PYTHON and requested[section][key] is not None:
+    for section, key in (("training", "local"), ("training", "loss"), ("evaluate", "function")):
+        if stored[section][key] == FROM_PYTHON and ":" in (requested[section][key] or ""):
             stored[section][key] = requested[section][key]
 
 

@@ -32,6 +32,7 @@ from hpc_fl.training.executors.batched import (
 from hpc_fl.training.executors.graphs import GraphExecutor, GraphPlan
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.executors.trace import draws_random_numbers, first_rows
+from hpc_fl.training.objectives.losses import CustomLoss, Loss
 
 WORTH_MEASURING: Final = 6.0
 """The projected seconds of training below which ``vmap``, whose set-up takes seconds, is not tried."""
@@ -55,6 +56,11 @@ _MOST_ACTIVATIONS: Final = 4 << 20
 
 BOUND_BY_PYTHON: Final = "in the loop, the GPU would wait for Python"
 _TOO_LARGE: Final = "two models of this size do not fit a group: vmap would train one at a time"
+_FAILED: Final = "a copy of the model could not be timed"
+_OWN_CODE: Final = (
+    "vmap could be faster, but would freeze what Python reads in a step. If neither a callback nor your loss "
+    "function changes that, set training.executor=vmap"
+)
 _OTHER_MASKS: Final = (
     "the model draws random numbers, on a GPU or between your own hooks: training.executor: vmap batches "
     "dropout, but its masks can differ"
@@ -98,6 +104,7 @@ def measure_fastest_executor(
     sparing: bool = False,
     progress: bool = False,
     own_hooks: bool = False,
+    own_callbacks: bool = False,
     graphs: GraphPlan | None = None,
 ) -> ExecutorChoice:
     """Return the faster executor for this run. Every rank must call this and gets the same choice.
@@ -115,13 +122,14 @@ def measure_fastest_executor(
         sparing: Also test whether one thread per rank is enough.
         progress: Print a message before a measurement that takes seconds.
         own_hooks: Whether the user's code runs among the local steps, where its draws shift the loop's masks.
+        own_callbacks: Whether the user has given this rank a callback.
         graphs: With this plan, the executor ``graphs`` stands in for the loop. All ranks have one, or none.
     """
     transport = declare(transport, SPEED)
-    other_masks = bool(max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks))))
-    if graphs is not None and (other_masks or max_over_ranks(transport, float(_excludes_vmap(model, work)))):
+    obstacle = _obstacle_to_vmap(model, store, work, transport, own_hooks, own_callbacks)
+    if graphs is not None and (obstacle or max_over_ranks(transport, float(_excludes_vmap(model, work)))):
         return ExecutorChoice(GraphExecutor.name, BOUND_BY_PYTHON)
-    run = (cohort, rounds, transport.size, sparing, other_masks, graphs is not None)
+    run = (cohort, rounds, transport.size, sparing, obstacle, graphs is not None)
     cache_key = _cache_key(model, store, work, run)
     cache = CachedMeasurement(transport, "executor", cache_key)
     # A cached choice of vmap holds only if vmap still accepts the model.
@@ -135,11 +143,28 @@ def measure_fastest_executor(
     announces = progress and transport.rank == 0
     threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
     with _copy_of(model) as (timed, received):
-        choice = _measure(
-            timed, received, store, work, threads, cohort, rounds, other_masks, announces, graphs
-        )
-    cache.keep({"name": choice.name, "reason": choice.reason, "threads": choice.threads})
+        choice = _measure(timed, received, store, work, threads, cohort, rounds, obstacle, announces, graphs)
+    if choice.reason != _FAILED:
+        cache.keep(asdict(choice))
     return choice
+
+
+def _obstacle_to_vmap(
+    model: FlatModel,
+    store: PartyStore,
+    work: LocalWork,
+    transport: Transport,
+    own_hooks: bool,
+    own_callbacks: bool,
+) -> str:
+    """Return why vmap could give another result than the loop, which a timing must not decide, or ""."""
+    if max_over_ranks(transport, float(own_callbacks or isinstance(work.loss, CustomLoss))):
+        return _OWN_CODE
+    return (
+        _OTHER_MASKS
+        if max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks)))
+        else ""
+    )
 
 
 @contextmanager
@@ -165,7 +190,7 @@ def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport:
     try:
         with trial(model.module):
             _promising_vmap(model, store, work)
-    except ModelError, RuntimeError:
+    except Exception:
         refused = True
     return max_over_ranks(transport, float(refused)) == 0
 
@@ -234,17 +259,24 @@ class _ThreadTrial:
 
         Every rank must call this. It leaves torch with all threads.
         """
-        seconds = timed()
+        seconds = _infinite_on_failure(timed)
         one_thread = seconds if self.sparing else math.inf
         if self.sparing and self.most > 1:
             torch.set_num_threads(1)
-            one_thread = timed()
+            one_thread = _infinite_on_failure(timed)
             torch.set_num_threads(self.most)
         all_threads = max_over_ranks(self.transport, seconds)
         one_thread = max_over_ranks(self.transport, one_thread)
         if one_thread <= _ONE_THREAD_TOLERANCE * all_threads:
             return one_thread, 1
         return all_threads, None
+
+
+def _infinite_on_failure(timed: Callable[[], float]) -> float:
+    # A copy's hook may write into the original. If the model itself is at fault, its training will say so.
+    with suppress(Exception):
+        return timed()
+    return math.inf
 
 
 def _measure(
@@ -255,7 +287,7 @@ def _measure(
     threads: _ThreadTrial,
     cohort: int,
     rounds: int,
-    other_masks: bool,
+    obstacle: str,
     announces: bool,
     graphs: GraphPlan | None,
 ) -> ExecutorChoice:
@@ -265,7 +297,7 @@ def _measure(
         print_and_log(__name__, logging.INFO, _ANNOUNCEMENT)
     parties = store.party_ids[: max(1, cohort)]
     steps_per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
-    short_work = _with_steps(work, min(_TRIAL_STEPS, round(steps_per_party)))
+    short_work = _for_timing(work, min(_TRIAL_STEPS, round(steps_per_party)))
     steps = rounds * cohort * steps_per_party
 
     # Project the whole run's seconds from the time of one step, which is _time_executor's second result.
@@ -276,8 +308,13 @@ def _measure(
         loop = GraphExecutor(model, store, short_work, LocalBuffers(model), graphs)
         timed = parties[: _TRIAL_PARTIES * graphs.lanes]
     loop_seconds, loop_threads = threads.fewest(lambda: steps * _time_executor(loop, timed, received)[1])
-    if other_masks:
-        return ExecutorChoice(loop.name, _OTHER_MASKS, loop_threads)
+    if not math.isfinite(loop_seconds):
+        return ExecutorChoice(loop.name, _FAILED)
+    if obstacle == _OWN_CODE:
+        could_gain = loop_seconds >= WORTH_MEASURING and not _excludes_vmap(model, work)
+        return ExecutorChoice(loop.name, "your code runs too", loop_threads, _OWN_CODE if could_gain else "")
+    if obstacle:
+        return ExecutorChoice(loop.name, obstacle, loop_threads)
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
         return ExecutorChoice(loop.name, reason, loop_threads)
@@ -293,7 +330,7 @@ def _measure(
         preparation = _time_executor(vmap, parties, received)[0]
     except ModelError as error:
         problem = str(error).partition(";")[0]  # drop the advice to use loop, which now happens anyway
-    except RuntimeError as error:  # A group may not fit into memory, or the model may fix its batch size.
+    except Exception as error:  # A group may not fit into memory, or the model may fix its batch size.
         problem = f"the trial of vmap failed: {error}".splitlines()[0]
     if not math.isfinite(max_over_ranks(threads.transport, preparation)):
         return ExecutorChoice(loop.name, problem, loop_threads)
@@ -302,21 +339,30 @@ def _measure(
         lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
     )
     reason = f"local training would take {loop_seconds:.3g} s by {loop.name}, {vmap_seconds:.3g} s by vmap"
-    if vmap_seconds < _MARGIN * loop_seconds:
-        return ExecutorChoice("vmap", reason, vmap_threads)
-    return ExecutorChoice(loop.name, reason, loop_threads)
+    by_loop = ExecutorChoice(loop.name, reason, loop_threads)
+    return ExecutorChoice("vmap", reason, vmap_threads) if vmap_seconds < _MARGIN * loop_seconds else by_loop
 
 
-def _with_steps(work: LocalWork, steps: int) -> LocalWork:
-    """Return ``work`` with the same number of local steps for every party."""
-    return replace(work, steps=replace(work.steps, steps=max(1, steps), each=None))
+def _for_timing(work: LocalWork, steps: int) -> LocalWork:
+    """Return ``work`` for a timing: with as many local steps for every party, and no loss of the user's."""
+    loss = _MeanOutput() if isinstance(work.loss, CustomLoss) else work.loss
+    return replace(work, steps=replace(work.steps, steps=max(1, steps), each=None), loss=loss)
+
+
+class _MeanOutput(Loss):
+    """Stands in for the user's loss, which may have state, or read the model and not its copy."""
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return outputs.reshape(len(outputs), -1).mean(1)
 
 
 def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
     """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
-    with _copy_of(model) as (timed, received):
-        executor = LoopExecutor(timed, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(timed))
+    received = model.values.clone()
+    with trial(model.module):  # A copy of the model may not work, and no other speed could stand in.
+        executor = LoopExecutor(model, store, _for_timing(work, _TRIAL_STEPS), LocalBuffers(model))
         seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
+    model.load(received)
     return 1 / seconds if seconds else math.inf
 
 
@@ -340,7 +386,9 @@ def _run(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[
     return time.perf_counter() - start, steps
 
 
-def _cache_key(model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[int, ...]) -> dict[str, Any]:
+def _cache_key(
+    model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[object, ...]
+) -> dict[str, Any]:
     """Return everything that the cached choice depends on."""
     return {
         "rule": (_CACHE_VERSION, WORTH_MEASURING),

@@ -3,15 +3,17 @@
 import json
 import random
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from laws.training_laws import run
+from laws.training_laws import QUIET, run
 from torch import nn
 
+import hpc_fl
 from hpc_fl.comm.measurement_cache import cache_path
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
@@ -20,7 +22,7 @@ from hpc_fl.data import PartyStore
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors import auto
-from hpc_fl.training.objectives.losses import CrossEntropy
+from hpc_fl.training.objectives.losses import CrossEntropy, CustomLoss
 from hpc_fl.training.optim import OptimizerSpec
 
 WORK = LocalWork(LocalSteps(4, 2), OptimizerSpec(), CrossEntropy(), seed=0)
@@ -222,3 +224,85 @@ def test_a_timing_leaves_no_trace_in_buffers_or_generators(timing: str, norm: ty
     else:
         auto.measure_steps_per_second(model, store, WORK)
     assert state() == before
+
+
+class Gain(nn.Linear):
+    """Reads a setting that no trace can watch."""
+
+    settings = {"gain": 0.1}  # noqa: RUF012
+
+    def forward(self, x):
+        return super().forward(x) * self.settings["gain"]
+
+
+class Ramp(hpc_fl.Callback):
+    def before_round(self, round_):
+        Gain.settings["gain"] = 0.1 + round_
+
+
+def train_with_gain(folder, executor="auto", rounds=3, **arguments):
+    Gain.settings["gain"] = 0.1
+    x = np.random.default_rng(0).normal(size=(80, 6)).astype(np.float32)
+    data = hpc_fl.from_arrays("random", x, x[:, :4].argmax(1), x, x[:, :4].argmax(1))
+    settings = {"rounds": rounds, "training": {"executor": executor}, "telemetry": QUIET | {"progress": True}}
+    config = hpc_fl.make_config(settings | {"parties": 10, "partition": "shuffle"})
+    return hpc_fl.train(config, model=lambda: Gain(6, 4), dataset=data, run_dir=folder, **arguments)
+
+
+@pytest.fixture
+def vmap_wins(monkeypatch):
+    monkeypatch.setattr(auto, "WORTH_MEASURING", 0.0)
+    monkeypatch.setattr(auto, "_MARGIN", np.inf)
+
+
+@pytest.mark.usefixtures("vmap_wins")
+def test_auto_follows_what_a_callback_changes_and_says_how_to_ask_for_vmap(tmp_path, capsys):
+    chosen = train_with_gain(tmp_path / "auto", callbacks=[Ramp()])
+    assert "set training.executor=vmap" in " ".join("".join(capsys.readouterr()).split())
+    loop = train_with_gain(tmp_path / "loop", "loop", callbacks=[Ramp()])
+    assert torch.equal(chosen.model.weight, loop.model.weight)
+
+
+@pytest.mark.usefixtures("vmap_wins")
+def test_a_resume_under_auto_leaves_vmap_for_a_callback(tmp_path):
+    def executor_of(result):
+        return hpc_fl.load_config(result.run_dir / "config.yaml").training.executor
+
+    assert executor_of(train_with_gain(tmp_path, rounds=1)) == "vmap"
+    assert executor_of(train_with_gain(tmp_path, resume=True, callbacks=[Ramp()])) == "loop"
+
+
+@pytest.mark.usefixtures("vmap_wins")
+def test_no_timing_calls_the_users_loss():
+    calls = []
+
+    def counted(outputs, targets):
+        calls.append(len(outputs))
+        return nn.functional.cross_entropy(outputs, targets, reduction="none")
+
+    work = replace(WORK, loss=CustomLoss(counted, classifies=True))
+    model = FlatModel(nn.Linear(6, 4))
+    choice = auto.measure_fastest_executor(model, store_of(5), work, solo(), cohort=5, rounds=10**6)
+    assert choice.name == "loop"
+    assert auto.measure_steps_per_second(model, store_of(5), work) > 0
+    assert not calls
+
+
+class Features(nn.Module):
+    """A copy's hook writes into the original, so a copy cannot run."""
+
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Linear(6, 4)
+        self.features = {}
+        self.body.register_forward_hook(lambda _, __, output: self.features.update(body=output))
+
+    def forward(self, x):
+        return self.body(x) + self.features.pop("body")
+
+
+def test_a_timing_that_fails_on_one_rank_selects_the_loop_on_all():
+    models = [nn.Linear(6, 4), Features()]
+    choices = run_ranks(2, lambda transport: choose(models[transport.rank], transport), 60)
+    assert [choice.name for choice in choices] == ["loop", "loop"]
+    assert auto.measure_steps_per_second(FlatModel(Features()), store_of(5), WORK) > 0
