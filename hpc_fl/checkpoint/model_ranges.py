@@ -27,7 +27,7 @@ def exact_keys(model: FlatModel, params: Tensor) -> dict[str, str]:
     exact = {}
     for segment in (*model.segments, *model.buffer_segments):
         tensor = state.get(keys.get(segment.name, ""))
-        if tensor is None or tensor.dtype != torch.float32:
+        if tensor is None or tensor.dtype != params.dtype:
             continue
         view = segment.of(params)
         if _places(tensor) == _places(view) and all(map(bitwise_equal, parts_of(tensor), parts_of(view))):

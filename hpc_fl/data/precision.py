@@ -1,4 +1,4 @@
-"""Serves float64 inputs unrounded for a float64 model, and finds values that float32 cannot hold."""
+"""Serves float64 samples unrounded for a float64 model, and finds values that float32 cannot hold."""
 
 from collections.abc import Iterator, Sequence
 from copy import copy
@@ -24,32 +24,36 @@ _TOLERATED_ERROR: Final = 0.01
 """The rounding error of a feature, as a share of its range, beyond which the run is refused."""
 
 
-def in_float64[SourceT: Source | None](source: SourceT) -> SourceT:
-    """Return a source with the samples of ``source`` that does not round float64 inputs."""
+def in_float64[SourceT: Source | None](source: SourceT, *, targets: bool = False) -> SourceT:
+    """Return a source with these samples that does not round float64 inputs, nor such ``targets``."""
     if isinstance(source, ConcatSource):
         joined = copy(source)
-        joined.parts = tuple(map(in_float64, source.parts))
+        joined.parts = tuple(in_float64(part, targets=targets) for part in source.parts)
         return joined
-    return cast(SourceT, source.in_float64()) if isinstance(source, ArraySource | BatchSource) else source
+    if not isinstance(source, ArraySource | BatchSource):
+        return source
+    exact = source.in_float64()
+    return cast(SourceT, (exact.unrounded() or exact) if targets else exact)
 
 
-def with_float64_inputs[Data: Dataset | LocalData](loaded: Data) -> Data:
-    """Apply :func:`in_float64` to all sources of a run's data. ``loaded`` is not changed."""
+def with_float64[Data: Dataset | LocalData](loaded: Data, targets: torch.dtype) -> Data:
+    """Apply :func:`in_float64` to a copy of a run's data, whose ``targets`` get at most that precision."""
+
+    def exact[SourceT: Source | None](source: SourceT) -> SourceT:
+        return in_float64(source, targets=targets == torch.float64)
+
     if isinstance(loaded, Dataset):
-        train = in_float64(loaded.train)
-        test = in_float64(loaded.test)
-        party_test = in_float64(loaded.party_test)
-        return replace(loaded, train=train, test=test, party_test=party_test)
+        party_test = exact(loaded.party_test)
+        return replace(loaded, train=exact(loaded.train), test=exact(loaded.test), party_test=party_test)
     assert isinstance(loaded, LocalData)
     if (named := loaded.named) is not None:
-        return replace(
-            loaded, named=replace(named, open=lambda names: with_float64_inputs(named.open(names)))
-        )
+        exact_named = replace(named, open=lambda names: with_float64(named.open(names), targets))
+        return replace(loaded, named=exact_named)
     parties = {
-        name: replace(party, train=in_float64(party.train), held_out=in_float64(party.held_out))
+        name: replace(party, train=exact(party.train), held_out=exact(party.held_out))
         for name, party in loaded.parties.items()
     }
-    return replace(loaded, parties=parties, test=in_float64(loaded.test))
+    return replace(loaded, parties=parties, test=exact(loaded.test))
 
 
 class Blurred(NamedTuple):
@@ -68,8 +72,9 @@ class Blurred(NamedTuple):
             )
         if self.targets:
             yield (
-                f"{name}: the float64 targets are rounded to float32 for any model, which erases the "
-                "differences between some of them. Subtract their mean, and scale them to about 1."
+                f"{name}: the float64 targets are rounded to float32, which erases the differences between "
+                "some of them. Subtract their mean and scale them to about 1, or build the model with "
+                ".double()."
             )
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from hpc_fl.data.arrays import from_arrays
 from hpc_fl.data.local import FirstReading, LocalData, check_columns
 from hpc_fl.data.provenance import Provenance, of_inferred_classes
-from hpc_fl.data.source import Array, Dataset, label_refusal
+from hpc_fl.data.source import Array, ArraySource, Dataset, label_refusal
 from hpc_fl.errors import DataError
 from hpc_fl.tables.array_files import read_npz
 from hpc_fl.tables.checks.identifier_names import name_hint
@@ -178,14 +178,18 @@ class FileReader:
                 f"{path}: {self.targets[0]!r} holds {fractional[0]:g}: number classes 0, 1, 2, ..., or set "
                 "data.task=regression"
             )
-        y = y.astype(np.int64 if self.task == "classification" else np.float32)
+        floats = np.float64 if x.dtype == np.float64 else np.float32
+        y = y.astype(np.int64 if self.task == "classification" else floats)
         try:
             dataset = from_arrays(path.stem, x, y, x, y, classes=classes)
         except DataError as error:
             raise DataError(f"{path}: {error}") from error
         if (refusal := label_refusal(dataset.train)) is not None:
             raise DataError(f"{path}: {refusal}")
-        return dataset
+        if table.unrounded is None:
+            return dataset
+        # A source rounds its samples as it serves them, except for a float64 model.
+        return replace(dataset, train=ArraySource(table.unrounded, y if y.dtype == np.int64 else table.y))
 
     def _screen_numbers(self, path: Path, table: Table) -> Screened:
         screening = Screening(self.features, drops=False)

@@ -14,6 +14,7 @@ import numpy as np
 
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.people import UNKNOWN
+from hpc_fl.data.precision import in_float64
 from hpc_fl.data.provenance import AS_GIVEN
 from hpc_fl.data.source import ArraySource, ConcatSource, Int64Array, Source
 from hpc_fl.data.splits.split import PROVENANCE, Sides, SplitRule, split_people, split_rows
@@ -85,7 +86,8 @@ class SiteFiles:
             people = screened[path].people
             if people is None and len(rows) == len(source):
                 return source
-            return ArraySource(*source.rows(rows), people=None if people is None else people[rows])
+            samples = in_float64(source, targets=True).rows(rows)
+            return ArraySource(*samples, people=None if people is None else people[rows])
 
         parties = {}
         for path, (train, held_out) in zip(self.party_files, self._sides(sources, screened), strict=True):

@@ -26,15 +26,14 @@ ROOM: Final = 8
 """Unused elements after a buffer on one device, in which a dense exchange can send its totals."""
 
 
-def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
+def allocate(layout: DeviceLayout, segments: Sequence[Segment], dtype: torch.dtype) -> Tensor:
     """Allocate the flat buffer (n,), with room for an offset of its first tensor if any may need one."""
     device = layout.spans[0].device
     if len(layout.spans) > 1:
         return layout.empty()
-    # A float32 has 4 bytes, here and below.
-    needs_margin = device.type == "cuda" and any(4 * segment.start % ALIGNMENT for segment in segments)
-    margin = _MARGIN if needs_margin else 0
-    return torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)[margin:-ROOM]
+    is_aligned = not any(dtype.itemsize * segment.start % ALIGNMENT for segment in segments)
+    margin = _MARGIN if device.type == "cuda" and not is_aligned else 0
+    return torch.empty(margin + layout.n + ROOM, dtype=dtype, device=device)[margin:-ROOM]
 
 
 def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, int]:
@@ -44,7 +43,7 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     An aligned tensor therefore also gets an offset if a misaligned one has its shape. So does a tensor at
     which another's storage would begin, because ``torch.export`` takes storages with one address for one.
     """
-    views = {segment.name: segment.of(values) for segment in segments if segment.dtype == torch.float32}
+    views = {segment.name: segment.of(values) for segment in segments if segment.dtype == values.dtype}
     views = {
         name: view for name, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)
     }
@@ -57,7 +56,7 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     for name, view in reversed(views.items()):
         if (view.shape in misaligned_shapes or view.data_ptr() in beginnings) and view.storage_offset():
             offsets[name] = min(_OFFSET, int(view.storage_offset()))  # A split buffer has no margin.
-            beginnings.add(view.data_ptr() - 4 * offsets[name])
+            beginnings.add(view.data_ptr() - view.itemsize * offsets[name])
     return offsets
 
 
@@ -66,7 +65,8 @@ def is_shifted(tensor: Tensor) -> bool:
     if not (tensor.is_cuda and tensor.layout == torch.strided and 0 < tensor.storage_offset() <= _OFFSET):
         return False
     storage = tensor.untyped_storage()  # A slice of another storage cannot be resized.
-    return not storage.resizable() and storage.nbytes() == tensor.nbytes + 4 * int(tensor.storage_offset())
+    offset_bytes = tensor.itemsize * int(tensor.storage_offset())
+    return not storage.resizable() and storage.nbytes() == tensor.nbytes + offset_bytes
 
 
 def forget_compiled_code(offsets: dict[str, int]) -> None:

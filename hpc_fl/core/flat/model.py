@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from hpc_fl.core.slots import (
     input_dtype,
     named_tensors,
     replace_tensors,
+    require_unchanged,
     running_statistics,
     with_own_storage,
 )
@@ -56,7 +58,7 @@ class FlatModel:
         autocast: The dtype for mixed precision in the forward pass. The tensors keep their own dtypes.
         matrices: The names of the parameters that an optimiser such as Muon updates; see
             :func:`hpc_fl.models.hidden_matrices`.
-        call: How the module takes a batch and its targets.
+        call: How the module takes a batch and its targets. Its ``dtype`` is that of the vector.
 
     Attributes:
         values: The flat vector (n,): the trainable parameters, then the buffers with the rule ``mean``.
@@ -137,7 +139,7 @@ class FlatModel:
         # Allocate the vector, with each element on the device of its tensor, and move the tensors into it.
         parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
         self.layout = DeviceLayout.of([(real_numel(part), part.device) for part in parts])
-        values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments))
+        values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments), self.dtype)
         # The module's tensors point into this memory, so share_memory_() on `values` must not free it.
         self.values = values if isinstance(values, MultiDeviceTensor) else with_own_storage(values)
         self.device = self.input_device = self.values.device
@@ -174,7 +176,7 @@ class FlatModel:
         self.keep_constants()
 
     def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
-        """Copy the tensors into ``values``, and turn the float32 ones into views of it."""
+        """Copy the tensors into ``values``, and turn those of its dtype into views of it."""
         sharded: dict[str, Tensor] = {}
         segments = (*self.segments, *self.buffer_segments)
         self._offsets = storage_offsets(self._memory, segments)
@@ -189,7 +191,7 @@ class FlatModel:
                     tensor.data = tensor.data.resolve_conj()
                 elif tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
                     sharded[segment.name] = view
-                elif tensor.dtype == torch.float32:
+                elif tensor.dtype == self.dtype:
                     tensor.data = self._data_of(segment)
 
         if sharded:
@@ -221,10 +223,10 @@ class FlatModel:
         return tensor if isinstance(tensor, MultiDeviceTensor) else tensor.to(self.device)
 
     def __call__(self, x: Tensor) -> Tensor:
-        """Cast floating-point ``x`` to the module's input dtype, and return the logits as float32."""
+        """Cast floating-point ``x`` to the module's input dtype, and return the logits as ``dtype``."""
         if x.dtype is not self._input_dtype and x.dtype.is_floating_point:
             x = x.to(self._input_dtype)
-        return logits_of(self._invoke((x,))).float()
+        return logits_of(self._invoke((x,))).to(self.dtype)
 
     def arguments(self, inputs: Any, targets: Tensor | None) -> Arguments:
         """Return the module's arguments for the inputs and targets of a batch."""
@@ -256,6 +258,11 @@ class FlatModel:
         """Return a FlatModel of a deep copy of the module, with the same options and ``shared`` constants."""
         return FlatModel(deepcopy(self.module, {id(tensor): tensor for tensor in shared}), *self._options)
 
+    @cached_property
+    def dtype(self) -> torch.dtype:
+        """The dtype of ``values``."""
+        return self.call.dtype
+
     @property
     def parameters(self) -> tuple[nn.Parameter, ...]:
         """The module's trainable parameters, in the order of ``segments``."""
@@ -268,19 +275,19 @@ class FlatModel:
 
     @property
     def plain(self) -> bool:
-        """Whether all trainable parameters and averaged buffers are float32, and so views of ``values``."""
-        return all(segment.dtype == torch.float32 for segment in (*self.segments, *self.buffer_segments))
+        """Whether the parameters and averaged buffers all have ``dtype``, and so are views of ``values``."""
+        return all(segment.dtype == self.dtype for segment in (*self.segments, *self.buffer_segments))
 
     @property
     def grads(self) -> Tensor:
         """The flat gradient (trainable,), allocated at first use; see :meth:`collect_grads`."""
         if self._grads is None:
-            self._grads = self.layout[: self.trainable].zeros()
+            self._grads = self.layout[: self.trainable].zeros(dtype=self.dtype)
         return self._grads
 
     @torch.no_grad()
     def load(self, source: Tensor) -> None:
-        """Copy the float32 vector ``source`` (n,) into the model's parameters and averaged buffers."""
+        """Copy the vector ``source`` (n,) into the model's parameters and averaged buffers."""
         self.require_joined()
         self.values.copy_(source)
         self.publish()
@@ -289,7 +296,7 @@ class FlatModel:
     def publish(self) -> None:
         """Copy ``values`` to the module's tensors that are not views of it, such as fp16 weights."""
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
-            if segment.dtype != torch.float32:
+            if segment.dtype != self.dtype:
                 as_real(parameter).copy_(segment.of(self.values))
         for segment, slot in self._statistics:
             view = segment.of(self.values)
@@ -306,10 +313,11 @@ class FlatModel:
         """
         self.require_joined()
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
-            if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
+            if segment.dtype != self.dtype:  # Only the change counts, not the rounding of the start.
                 view = segment.of(self.values)
                 # values += parameter - values rounded to the parameter's dtype
-                view.add_(as_real(parameter).float() - view.to(segment.dtype.to_real()).float())
+                rounded = view.to(segment.dtype.to_real())
+                view.add_(as_real(parameter).to(self.dtype) - rounded.to(self.dtype))
 
     @torch.no_grad()
     def collect_buffers(self) -> None:
@@ -333,7 +341,7 @@ class FlatModel:
             if parameter.grad is None:
                 view.zero_()
             elif parameter.grad.is_sparse:  # That of nn.Embedding(sparse=True).
-                view.zero_().add_(parameter.grad.coalesce().float())
+                view.zero_().add_(parameter.grad.coalesce().to(self.dtype))
             else:
                 view.copy_(as_real(parameter.grad))
         self.clear_grads()
@@ -378,8 +386,7 @@ class FlatModel:
                 )
             # Only `.data` was assigned. Copy the new values into the flat buffer, and point back to it.
             first_part.data = memory.copy_(first_part.data)
-        for constant in self._constants:
-            constant.require_unchanged()
+        require_unchanged(self._constants, rules=self._options[0] or {})
 
     def require_none_unfrozen(self) -> None:
         """Raise :class:`ModelError` if a parameter that was frozen at first has a gradient."""

@@ -25,11 +25,13 @@ from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
+from hpc_fl.engine.assemble.models.float64 import keeps_float64
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
     flatten_whole,
+    takes_float64,
     undone_before_placement,
 )
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
@@ -111,6 +113,8 @@ def module_for_parties(
             f"{how_to_accept(FIRST_CALL, asked.accept)}"
         )
 
+    if takes_float64(built.module) and keeps_float64(asked, before):
+        built = replace(built, dtype=torch.float64)
     built = with_changing_frozen(asked, built, parties, world)
     if kept is not None:
         kept.keep_frozen(built)

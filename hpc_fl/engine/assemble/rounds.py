@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final, cast
 
+import torch
+
 from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
@@ -101,7 +103,8 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
     if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
-        if context.executors.keeps_attributes:
+        attributes = context.executors.attributes
+        if attributes is not None and attributes.keeps != "nothing":
             rounds.registry.expect_party_state("attributes")
         context.record.party_state = rounds.registry.party_components
 
@@ -207,7 +210,8 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
 
     # Build the exchange and the scheduler. A lean rank saves memory by sending from its working model.
     opened = make_opened_sums(context)
-    is_lean = context.training_placement.division is None and lean.is_lean(
+    can_send_model = context.training_placement.division is None and model.dtype == torch.float32
+    is_lean = can_send_model and lean.is_lean(
         config, model.device, model.n, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )
     exchange = make_exchange(ExchangeContext(**vars(context), opened=opened, is_lean=is_lean))

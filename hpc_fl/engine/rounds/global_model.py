@@ -250,7 +250,8 @@ class GlobalModelRounds(Rounds):
             with_round(plan.strategy, ended).apply(shared, mixed.buffers, self._server_state)
             if STATISTICS in mixed.buffers:
                 statistics = self.params[self.model.trainable :]
-                statistics.lerp_(mixed.buffers[STATISTICS], self.scheduler.statistics_rate(ended))
+                mean = mixed.buffers[STATISTICS].to(statistics.dtype)
+                statistics.lerp_(mean, self.scheduler.statistics_rate(ended))
 
         self.callbacks.after_server_step(self.params, ended)
         self.local_models.take([party for party in plan.local_parties if party in mixed.counted])
@@ -398,6 +399,7 @@ class GlobalModelRounds(Rounds):
         gradients = self.full_gradients(parties, starts, round_)
         for trained in self.executor.train(parties, starts, round_, hook):
             trained.gradients = gradients
+            trained.update = trained.update.float()  # A difference needs no more digits than float32 has.
             yield trained
         if self._trains_personal_models and not self.deadline.early:
             self._train_personal_models(strategy, parties, round_)
@@ -443,7 +445,8 @@ class GlobalModelRounds(Rounds):
         buffers = strategy.report(trained, self._server_state, self._party_state)
         if not model.buffer_segments:
             return buffers
-        return {**buffers, STATISTICS: whole[:, model.trainable :] + self.params[model.trainable :]}
+        statistics = whole[:, model.trainable :] + self.params[model.trainable :]
+        return {**buffers, STATISTICS: statistics.float()}
 
     def _cause(self, buffers: Mapping[str, Tensor], row: int) -> str:
         """Explain why the party in ``row`` was excluded."""

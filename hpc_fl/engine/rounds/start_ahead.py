@@ -53,9 +53,9 @@ class StartAhead:
         """Return the start (n,) in a buffer of its own, or None if there is no residual yet."""
         if (unsent := self._unsent(share)) is None:
             return None
-        # The exchange's spare buffer is large enough only if the whole model is exchanged.
+        # The exchange's spare buffer is float32, and large enough only if the whole model is exchanged.
         start = self.reduction.spare()
-        if start is None or self.model.shared != self.model.n:
+        if start is None or start.dtype != self.params.dtype or self.model.shared != self.model.n:
             start = torch.empty_like(self.params)
         return self._write(start, 0, *unsent, self.state)
 

@@ -49,6 +49,7 @@ class Table:
         guessed_features: The cells decided whether some column is a feature or numbers the rows.
         decimals: The decimal marks with which the columns were read.
         ids: The column that :attr:`ReadOptions.id_column` names, verbatim.
+        unrounded: The features in float64, if ``x`` has rounded them.
     """
 
     columns: tuple[str, ...]
@@ -58,6 +59,7 @@ class Table:
     guessed_features: bool = False
     decimals: frozenset[str] = frozenset()
     ids: RawColumn | None = None
+    unrounded: Array | None = None
 
 
 @dataclass(frozen=True)
@@ -127,7 +129,7 @@ class Columns:
         """
         rows = len(self.content)
         *others, target = range(len(self.chosen))
-        x = np.empty((rows, len(others)), np.float32)
+        cells = np.empty((rows, len(others)), np.float64)
         notes = list(remarks)
         names = list[str]()
         for column in others:
@@ -147,14 +149,15 @@ class Columns:
                 if no_feature:
                     continue
             notes += remarks
-            x[:, len(names)] = values
+            cells[:, len(names)] = values
             names.append(self.title(column))
 
         y, remarks = self._values(target)
         notes += remarks
         if not names:
             raise DataError(f"{self.path} has no column but {self.name(target)}: nothing to learn from")
-        x = x[:, : len(names)]
+        cells = cells[:, : len(names)]
+        x = cells.astype(np.float32)
         self.refuse_totals([*x.T, y])
 
         # For these columns the cells have decided whether they are features, which matters for privacy.
@@ -162,7 +165,7 @@ class Columns:
             not name or is_id_name(name) for name in map(self._header_name, others)
         )
         marks = frozenset(map(self.sign, (*others, target)))
-        return Table(tuple(names), x, y, abridged(notes), guessed, marks, self.ids)
+        return Table(tuple(names), x, y, abridged(notes), guessed, marks, self.ids, cells)
 
     def _header_name(self, column: int) -> str:
         return self.names[self.chosen[column]]

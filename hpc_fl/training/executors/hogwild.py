@@ -123,7 +123,7 @@ class HogwildExecutor(LoopExecutor):
         for segment, parameter, address in zip(
             model.segments, model.parameters, self._addresses, strict=True
         ):
-            if segment.dtype == torch.float32 and parameter.data_ptr() != address:
+            if segment.dtype == model.dtype and parameter.data_ptr() != address:
                 raise ModelError(
                     f"executor hogwild cannot train this model: forward assigns to {segment.name}.data, so "
                     "the parameter leaves the memory that the threads share. Use training.executor: loop."
@@ -133,7 +133,7 @@ class HogwildExecutor(LoopExecutor):
     def _publish(self) -> None:
         """Update the parameters that are no views of the flat buffer. ``.data`` hides that from autograd."""
         for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):
-            if segment.dtype != torch.float32:
+            if segment.dtype != self._model.dtype:
                 as_real(parameter.data).copy_(segment.of(self._model.params))
 
     def _flattened(self, gradients: tuple[Tensor | None, ...]) -> Tensor:

@@ -77,7 +77,7 @@ class ReplayedSteps:
         self._attributes = ObjectState(model.module, light=True)
         self._generator = torch.cuda.default_generators[model.device.index]
         # All graphs write their results to these, so that none keeps memory of its own.
-        self._loss = torch.zeros((), dtype=torch.float32, device=model.device)
+        self._loss = torch.zeros((), dtype=model.dtype, device=model.device)
         self._gradients: dict[int, Tensor] = {}
         self.failure = ""
         self.rounding = ""

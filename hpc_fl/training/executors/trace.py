@@ -266,7 +266,7 @@ def require_stateless(model: FlatModel) -> None:
     """Raise :class:`ModelError` unless training changes only the model's shared float32 parameters."""
     if model.changing_frozen:
         raise _refusal(f"forward changes the frozen parameter {model.changing_frozen[0]}")
-    if not model.plain or model.has_local_state or model.buffer_segments:
+    if not model.plain or model.dtype != torch.float32 or model.has_local_state or model.buffer_segments:
         raise _refusal("it is for float32 models whose buffers stay as they are (no BatchNorm)")
 
 

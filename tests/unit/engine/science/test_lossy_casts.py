@@ -65,8 +65,10 @@ def test_only_rounding_that_erases_differences_is_refused(form, tmp_path):
     offset = X + np.array([0, 0, 1e8])
     with pytest.raises(DataError, match=r"inputs are rounded.*accept=\[rounded_data\]"):
         run(form, offset, X, tmp_path)
+    assert "rounded" not in run(form, offset, offset, tmp_path, nn.Linear(3, 3).double())
+    in_float32 = {"exchange": {"overlap": True}, "accept": ["float32_weights"]}
     with pytest.raises(DataError, match="targets are rounded") as caught:
-        run(form, offset, offset, tmp_path, nn.Linear(3, 3).double())
+        run(form, offset, offset, tmp_path, nn.Linear(3, 3).double(), **in_float32)
     assert "inputs are rounded" not in str(caught.value)
     assert "rounded" not in run(form, offset, offset, tmp_path, accept=["rounded_data"])
 
