@@ -23,6 +23,7 @@ from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.gossip import choose_gossip
+from hpc_fl.engine.plan.stable_rate import rate_notices
 from hpc_fl.errors import few
 from hpc_fl.gossip.training import warnings_of
 from hpc_fl.models.frozen_norms import held_norms
@@ -154,6 +155,7 @@ def _on_streaming(algorithm: Algorithm) -> Iterator[str]:
 def _on_optimizer(context: RunContext) -> Iterator[str]:
     model = context.model
     optimizer = context.work.optimizer
+    yield from rate_notices(context.work, context.config)
     if optimizer.rest is not None:
         # The counts are pairs of an optimiser and its number of elements. The matrices' comes first.
         hidden = parameter_counts(optimizer, model)[0][1]
