@@ -62,7 +62,7 @@ def _curvature(store: PartyStore, party: int, batch_size: int | None) -> float:
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
     curvatures = [
         2 * float(torch.linalg.matrix_norm(batch, 2)) ** 2 / len(batch)
-        for batch in rows.split(batch_size or len(rows))
+        for batch in torch.split(rows, batch_size or len(rows))
     ]
     # A short last batch is steep by its size alone. It comes once an epoch, so it counts through the mean.
     return max([*curvatures[:-1], fmean(curvatures)])

@@ -262,7 +262,7 @@ def why_failed(error: Exception) -> str:
 
 def _joined(tensors: Sequence[Tensor | None]) -> Tensor:
     parts = [as_real(tensor).float().flatten() for tensor in tensors if tensor is not None]
-    return torch.cat(parts) if parts else torch.zeros(0)
+    return torch.cat(parts) if parts else torch.zeros(0, dtype=torch.float32)
 
 
 def _changing_tensors(model: FlatModel) -> list[Tensor]:

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import prod
-from typing import Final
+from typing import Final, cast
 
 import torch
 from torch import Tensor
@@ -403,7 +403,7 @@ class CustomLoss(Loss):
             if any(buffer.device != outputs.device for buffer in function.buffers(recurse=False)):
                 function.to(outputs.device)  # The run chooses the device of class weights.
             if self.ignored != IGNORED and hasattr(function, "ignore_index"):
-                targets = targets.masked_fill(targets == self.ignored, function.ignore_index)
+                targets = targets.masked_fill(targets == self.ignored, cast(int, function.ignore_index))
         try:
             losses: object = function(outputs, targets)
         except RuntimeError as error:

@@ -15,7 +15,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble.scheduler import buffer_size
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, ModelError
 
 TRAINING = {"steps": 4, "batch_size": 8, "executor": "loop", "optimizer": {"lr": 0.2}}
 
@@ -160,7 +160,7 @@ def test_an_error_in_the_thread_ends_the_run(tmp_path: Path) -> None:
         return cross_entropy(outputs, targets, reduction="none")
 
     globals()["late"] = late
-    with pytest.raises(IndexError):
+    with pytest.raises(ModelError, match="pop from empty list"):
         run(solo(), tmp_path, strategy="fedasync", training={**TRAINING, "loss": f"{__name__}:late"})
     assert not [thread for thread in threading.enumerate() if thread.name == "hpc_fl parties"]
 
