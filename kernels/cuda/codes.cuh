@@ -7,32 +7,29 @@
 
 typedef unsigned short u16;
 
-// Loads 8 elements from index i. Elements beyond n read as 0.
-template <bool FAST>
-DEVICE void load_two_quads(const float* p, i64 i, i64 n, float (&x)[8]) {
-    for (int half = 0; half < 8; half += 4) {
-        float quad[4];
-        load_quad<FAST>(p, i + half, n, quad);
-        for (int q = 0; q < 4; ++q) x[half + q] = quad[q];
-    }
-}
-
-// Loads 8 elements of g into `update`, and of g + e into x. Both arrays' loads are in flight together.
-DEVICE void load_eight(const float* g, const float* e, i64 i, i64 n, float (&update)[8], float (&x)[8]) {
-    for (int q = 0; q < 8; ++q) x[q] = -0.0f;  // Without e, adding -0 changes no number, not even a zero's sign.
-    if (i + 8 <= n && aligned(g, 16) && aligned(e, 16)) {
-        load_two_quads<true>(g, i, n, update);
-        if (e) load_two_quads<true>(e, i, n, x);
-    } else {
-        load_two_quads<false>(g, i, n, update);
-        if (e) load_two_quads<false>(e, i, n, x);
-    }
-    for (int q = 0; q < 8; ++q) x[q] = __fadd_rn(update[q], x[q]);
-}
-
+// Loads 8 elements of g + e from index i. Elements beyond n read as 0.
 DEVICE void load_eight(const float* g, const float* e, i64 i, i64 n, float (&x)[8]) {
-    float update[8];
-    load_eight(g, e, i, n, update, x);
+    float low[4], high[4], y[4];
+    const bool fast = i + 8 <= n && aligned(g, 16) && aligned(e, 16);
+    if (fast) {
+        load_quad<true>(g, i, n, low);
+        load_quad<true>(g, i + 4, n, high);
+    } else {
+        load_quad<false>(g, i, n, low);
+        load_quad<false>(g, i + 4, n, high);
+    }
+    for (int q = 0; q < 4; ++q) {
+        x[q] = low[q];
+        x[4 + q] = high[q];
+    }
+    if (!e) return;
+    for (int half = 0; half < 8; half += 4) {
+        if (fast)
+            load_quad<true>(e, i + half, n, y);
+        else
+            load_quad<false>(e, i + half, n, y);
+        for (int q = 0; q < 4; ++q) x[half + q] = __fadd_rn(x[half + q], y[q]);
+    }
 }
 
 // Stores 8 elements from index i on, except those beyond n.
@@ -65,13 +62,10 @@ DEVICE void store_codes(u8* p, int width, u64 word) {
     }
 }
 
-// Returns whether one instruction can load the `width` bytes at p.
-DEVICE bool is_one_load(const u8* p, int width) { return (width & (width - 1)) == 0 && aligned(p, width); }
-
-DEVICE u64 load_codes(const u8* p, int width, bool one_load) {
-    if (one_load && width == 8) return *reinterpret_cast<const u64*>(p);
-    if (one_load && width == 4) return *reinterpret_cast<const u32*>(p);
-    if (one_load && width == 2) return *reinterpret_cast<const u16*>(p);
+DEVICE u64 load_codes(const u8* p, int width) {
+    if (width == 8 && aligned(p, 8)) return *reinterpret_cast<const u64*>(p);
+    if (width == 4 && aligned(p, 4)) return *reinterpret_cast<const u32*>(p);
+    if (width == 2 && aligned(p, 2)) return *reinterpret_cast<const u16*>(p);
     u64 word = 0;
     for (int b = 0; b < width; ++b) word |= (u64)p[b] << 8 * b;
     return word;

@@ -11,15 +11,6 @@ typedef unsigned long long u64;
 #define DEVICE static __device__ __forceinline__
 #define KERNEL(threads) extern "C" __global__ void __launch_bounds__(threads)
 
-// KERNEL(THREADS_TIMES_3) limits the registers so that 3 blocks fit a multiprocessor. Turing holds at most 4.
-#define THREADS_TIMES_3 THREADS, 3
-#define THREADS_TIMES_4 THREADS, 4
-#if __CUDA_ARCH__ == 750
-#define THREADS_TIMES_5 THREADS_TIMES_4
-#else
-#define THREADS_TIMES_5 THREADS, 5
-#endif
-
 constexpr u32 ALL = 0xFFFFFFFFu;
 constexpr int THREADS = 256;
 constexpr int WARPS = THREADS / 32;
@@ -136,12 +127,9 @@ DEVICE void hadamard(float (&x)[8]) {
             x[q | d] = __fsub_rn(first, second);
         }
     }
-#pragma unroll
     for (int d = 1; d < 32; d <<= 1) {
-        // A product with 1 or -1 is exact, so the fused operation rounds as a sum or a difference does.
-        const float sign = lane() & d ? -1.0f : 1.0f;
 #pragma unroll
-        for (int q = 0; q < 8; ++q) x[q] = __fmaf_rn(x[q], sign, __shfl_xor_sync(ALL, x[q], d));
+        for (int q = 0; q < 8; ++q) x[q] = __fadd_rn(__shfl_xor_sync(ALL, x[q], d), lane() & d ? -x[q] : x[q]);
     }
 }
 
@@ -156,15 +144,6 @@ constexpr u64 PARTIAL = 1ull << 62;
 constexpr u64 PREFIX = 2ull << 62;
 constexpr u64 SUM = PARTIAL - 1;
 
-// A tile's look-back ends only if it passes tiles faster than new ones start. So one round trip to memory reads
-// several windows of 32 tiles.
-constexpr int WINDOWS = 4;
-
-// Returns a tile's state. Before tile 0 lies the complete prefix 0.
-DEVICE u64 state_of(const u64* states, int tile) {
-    return tile < 0 ? PREFIX : *reinterpret_cast<const volatile u64*>(&states[tile]);
-}
-
 // Returns the sum over all earlier tiles, given this tile's sum ``own``. The total must be below 2^62. All lanes of
 // one warp must call this.
 DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
@@ -173,29 +152,21 @@ DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
         return 0;
     }
     if (lane() == 0) atomicExch(&states[tile], PARTIAL | own);
-    u64 lane_sum = 0;
-    u32 closed = 0;  // a bit for each lane whose tile has a complete prefix
-    // Lane 0 has the nearest tile of a window.
-    for (int at = (int)tile - 1 - lane(); !closed; at -= 32 * WINDOWS) {
-        u64 seen[WINDOWS];
-#pragma unroll
-        for (int w = 0; w < WINDOWS; ++w) seen[w] = state_of(states, at - 32 * w);
-#pragma unroll
-        for (int w = 0; w < WINDOWS; ++w) {
-            while (!__all_sync(ALL, seen[w] >> 62)) {
-                __nanosleep(40);
-                // The later windows are read again too, or they would be stale after the wait.
-#pragma unroll
-                for (int v = w; v < WINDOWS; ++v) seen[v] = state_of(states, at - 32 * v);
-            }
-            // The sum stops at the nearest complete prefix.
-            closed = __ballot_sync(ALL, seen[w] >> 62 == 2);
-            const int last = closed ? __ffs(closed) - 1 : 31;
-            if (lane() <= last) lane_sum += seen[w] & SUM;
-            if (closed) break;
-        }
+    u64 before = 0;
+    // The warp reads 32 earlier tiles at a time. Lane 0 has the nearest one.
+    for (i64 at = (i64)tile - 1 - lane();; at -= 32) {
+        u64 state = PREFIX;
+        do {
+            if (at >= 0) state = *reinterpret_cast<volatile u64*>(&states[at]);
+            if (__all_sync(ALL, state >> 62)) break;
+            __nanosleep(40);
+        } while (true);
+        // `closed` has a bit for each lane whose tile has a complete prefix. The sum stops at the first of them.
+        const u32 closed = __ballot_sync(ALL, state >> 62 == 2);
+        const int last = closed ? __ffs(closed) - 1 : 31;
+        before += warp_sum(lane() <= last ? state & SUM : 0ull);
+        if (closed) break;
     }
-    const u64 before = warp_sum(lane_sum);
     if (lane() == 0) atomicExch(&states[tile], PREFIX | ((before + own) & SUM));
     return before;
 }

@@ -131,7 +131,7 @@ quantize_add(const u8* codes, const float* scales, int width, i64 block, float w
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i >= n) return;
     const float unit = __fdiv_rn(scales[i / block], (float)top_level(width));
-    const u64 word = load_codes(codes + i / 8 * width, width, is_one_load(codes, width));
+    const u64 word = load_codes(codes + i / 8 * width, width);
     float x[8] = {};
     if (adds) load_eight(out, nullptr, i, n, x);
     for (int q = 0; q < 8; ++q) {

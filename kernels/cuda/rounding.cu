@@ -5,15 +5,12 @@
 //
 // A lane holds 8 elements. A block of 64 therefore lies in 8 neighbouring lanes, and a rotated block of 256 in one
 // warp, so neither kernel needs shared memory. hpc_fl/compression/backends/rounding.py defines the arithmetic.
-// Each kernel branches once on the width, so that all shifts and masks below are constants.
 #include "codes.cuh"
 
 constexpr int ROTATED_WIDTH = 2;  // Blocks of up to so many bits an element are rotated.
 constexpr u32 LEAST = (127 - 100) << 23;  // the bits of 2^-100
 constexpr u32 LIMIT = (127 + 116) << 23;  // the bits of 2^116
 constexpr float TOP_COUNT = 2047.0f;
-// From 2^23 to 2^24, a float's mantissa is an integer. Additions then replace conversions, which have 1/8 their rate.
-constexpr u32 INTEGERS = (127 + 23) << 23;  // the bits of 2^23
 
 // The rotation's signs for the key 0 in little-endian order, so that byte l belongs to lane l.
 constexpr u64 FLIPS_0 = 0xC4F0279B5A3C96E1ull;
@@ -25,12 +22,7 @@ constexpr u64 FLIPS_3 = 0xE6835D2C2F49D0B7ull;
 DEVICE int block_bits(int width) { return width <= ROTATED_WIDTH ? 8 : 6; }
 DEVICE i64 blocks_of(i64 n, int width) { return (n + (1 << block_bits(width)) - 1) >> block_bits(width); }
 DEVICE float float_of(u32 bf16_bits) { return __uint_as_float(bf16_bits << 16); }
-
-// Returns floor(|x| * inverse + 0.5), which must be below 2^23.
-DEVICE u32 nearest(float x, float inverse) {
-    const float raised = __fadd_rn(__fmul_rn(fabsf(x), inverse), 0.5f);
-    return __float_as_uint(__fadd_rd(raised, __uint_as_float(INTEGERS))) - INTEGERS;
-}
+DEVICE u32 nearest(float x, float inverse) { return (u32)floorf(__fadd_rn(__fmul_rn(fabsf(x), inverse), 0.5f)); }
 
 // -- the rotation of a warp's 256 elements -------------------------------------------------------------------
 
@@ -77,25 +69,13 @@ DEVICE u32 two_levels(const float (&y)[8], float top, u32 (&levels)[8]) {
     return (__float_as_uint(__fmul_rn(ratio, __fdiv_rn(top, TOP_COUNT))) + 0x8000) >> 16;
 }
 
-// Returns the bits of the mean magnitude of a warp's elements, summed by halves: over the lanes, and then over q.
+// Returns the bits of the mean magnitude of a warp's elements, summed by halves.
 DEVICE u32 mean_magnitude(const float (&y)[8]) {
     float sums[8];
-    for (int q = 0; q < 8; ++q) sums[q] = fabsf(y[q]);
-    // Two lanes would compute equal sums, so each takes half of them. Lane l is left with the sum for q = l / 4.
-#pragma unroll
-    for (int half = 4; half; half >>= 1) {
-        const bool upper = lane() & 4 * half;
-#pragma unroll
-        for (int q = 0; q < half; ++q) {
-            const float kept = upper ? sums[q + half] : sums[q];
-            const float given = upper ? sums[q] : sums[q + half];
-            sums[q] = __fadd_rn(kept, __shfl_xor_sync(ALL, given, 4 * half));
-        }
-    }
-    float sum = sums[0];
-    for (int d = 2; d; d >>= 1) sum = __fadd_rn(sum, __shfl_xor_sync(ALL, sum, d));
-    for (int d = 16; d >= 4; d >>= 1) sum = __fadd_rn(sum, __shfl_xor_sync(ALL, sum, d));
-    return magnitude(__fmul_rn(sum, 1.0f / 256));
+    for (int q = 0; q < 8; ++q) sums[q] = warp_sum(fabsf(y[q]));
+    for (int half = 4; half; half >>= 1)
+        for (int q = 0; q < half; ++q) sums[q] = __fadd_rn(sums[q], sums[q + half]);
+    return magnitude(__fmul_rn(sums[0], 1.0f / 256));
 }
 
 // -- geometric levels, which hpc_fl/compression/backends/geometric_levels.py defines ----------------------------
@@ -114,21 +94,21 @@ DEVICE u32 geometric_scale(const float (&g)[8], const float (&y)[8], u32& most) 
     const u32 highest = most >> 16;
     u32 sum_and_count = 0;  // the sum of the depths, above 8 bits that count them
     u32 deepest = 0;
-    bool has_update = false;
     for (int q = 0; q < 8; ++q) {
         const u32 depth = highest - (magnitude(y[q]) >> 16);
-        has_update |= g[q] != 0.0f;
-        if (g[q] != 0.0f && depth <= 24 * OCTAVE) {
-            sum_and_count += depth * 256 + 1;
+        if (magnitude(g[q]) && depth <= 24 * OCTAVE) {
+            sum_and_count += depth << 8 | 1;
             deepest = max(deepest, depth);
         }
     }
     // Combine the 8 lanes that hold the block.
+    u32 update_bits = largest(g);
     for (int d = 1; d < 8; d <<= 1) {
+        update_bits |= __shfl_xor_sync(ALL, update_bits, d);
         sum_and_count += __shfl_xor_sync(ALL, sum_and_count, d);
         deepest = max(deepest, __shfl_xor_sync(ALL, deepest, d));
     }
-    if (!(__ballot_sync(ALL, has_update) >> (lane() & 24) & 255)) most = 0;
+    if (!update_bits) most = 0;
     const u32 total = sum_and_count >> 8;
     const u32 count = sum_and_count & 255;
     const bool has_outlier = deepest > 14 * OCTAVE;
@@ -156,117 +136,49 @@ DEVICE float geometric_size(u32 level, u32 scale, int width) {
 
 // -- decoding ------------------------------------------------------------------------------------------------
 
-// Adds `step` times the signed levels of a lane's codes to `sum`. Level 0 loses its sign, which no sum from +0 shows.
-template <int WIDTH>
-DEVICE void add_even(u64 word, float step, float (&sum)[8]) {
-    constexpr u32 BIAS = 1 << (WIDTH - 1);
-    constexpr u64 ONES = (~0ull >> (64 - 8 * WIDTH)) / (2 * BIAS - 1);  // the lowest bit of each code
-    // Turn all 8 codes at once from a sign and a level into BIAS + level or BIAS - level.
-    const u64 negative = (word & ONES * BIAS) >> (WIDTH - 1);
-    const u64 biased = (word ^ ONES * BIAS ^ negative * (BIAS - 1)) + negative;
-#pragma unroll
-    for (int q = 0; q < 8; ++q) {
-        // The code stays at its place in a mantissa, under the exponent at which that place counts 1. With a full
-        // exponent above each 16 bits, one mask selects both.
-        const int place = WIDTH * q % (16 % WIDTH ? 8 : 16);  // A code must not straddle the 16 bits.
-        const u32 pair_of_bytes = __byte_perm((u32)(biased >> (WIDTH * q - place)), INFINITE, 0x7610);
-        const u32 exponent = INTEGERS - (place << 23);
-        const float code = __uint_as_float(pair_of_bytes & (exponent | (2 * BIAS - 1) << place));
-        const float level = __fsub_rn(code, __uint_as_float(exponent | BIAS << place));
-        sum[q] = __fadd_rn(sum[q], __fmul_rn(level, step));
-    }
-}
-
 // Adds `share` times the 8 values of a lane's codes to `sum`. Rotated blocks have the magnitudes 1 and 3 times scale.
-template <int WIDTH>
-DEVICE void add_decoded(u64 word, u32 scale, float share, float (&sum)[8]) {
-    const float step = __fmul_rn(float_of(scale), share);
-    if (WIDTH <= ROTATED_WIDTH) {
-        for (int q = 0; q < 8; ++q) {
-            const float size = level_at(q, WIDTH, word) ? __fmul_rn(3.0f, step) : step;
-            sum[q] = __fadd_rn(sum[q], signed_at(q, WIDTH, word, size));
-        }
-    } else if (has_geometric_levels(WIDTH) && scale & GEOMETRIC) {
-        for (int q = 0; q < 8; ++q) {
-            const float size = geometric_size(level_at(q, WIDTH, word), scale, WIDTH);
-            sum[q] = __fadd_rn(sum[q], __fmul_rn(signed_at(q, WIDTH, word, size), share));
-        }
-    } else {
-        add_even<WIDTH>(word, step, sum);
+DEVICE void add_decoded(u64 word, int width, u32 scale, float share, float (&sum)[8]) {
+    const bool geometric = scale & GEOMETRIC && has_geometric_levels(width);
+    const float step = geometric ? share : __fmul_rn(float_of(scale), share);
+    for (int q = 0; q < 8; ++q) {
+        const u32 level = level_at(q, width, word);
+        const float size =
+            geometric ? geometric_size(level, scale, width) : (float)(width <= ROTATED_WIDTH ? 2 * level + 1 : level);
+        sum[q] = __fadd_rn(sum[q], __fmul_rn(signed_at(q, width, word, size), step));
     }
-}
-
-// Adds a lane's values in m rows of `blocks` blocks to `sum`. `codes` and `scales` point at the lane's in row 0.
-// FAST means that a lane's codes are one load. The loads of BATCH rows are in flight together.
-template <int WIDTH, bool FAST, int BATCH>
-DEVICE void add_rows(const u8* codes, const u16* scales, const float* shares, i64 m, i64 blocks, float (&sum)[8]) {
-    const i64 row_bytes = (blocks << (block_bits(WIDTH) - 3)) * WIDTH;
-#pragma unroll 1
-    for (; m >= BATCH; m -= BATCH) {
-        u64 words[BATCH];
-        u32 row_scales[BATCH];
-        float row_shares[BATCH];
-#pragma unroll
-        for (int j = 0; j < BATCH; ++j) {
-            words[j] = load_codes(codes, WIDTH, FAST);
-            row_scales[j] = *scales;
-            row_shares[j] = shares ? shares[j] : 1.0f;
-            codes += row_bytes;
-            scales += blocks;
-        }
-        if (shares) shares += BATCH;
-#pragma unroll
-        for (int j = 0; j < BATCH; ++j) add_decoded<WIDTH>(words[j], row_scales[j], row_shares[j], sum);
-    }
-    if constexpr (BATCH > 1) add_rows<WIDTH, FAST, BATCH / 2>(codes, scales, shares, m, blocks, sum);
 }
 
 // -- kernels -------------------------------------------------------------------------------------------------
 // A lane reads its elements before it writes them, so an output may be an input. Lanes beyond n stay for the
 // shuffles, unless their whole warp is beyond n.
 
-DEVICE i64 first_element() { return ((i64)blockIdx.x * THREADS + threadIdx.x) * 8; }
-
-// Calls function<width>(...).
-#define CALL_WITH_WIDTH(function, ...)           \
-    switch (width) {                             \
-        case 1: return function<1>(__VA_ARGS__); \
-        case 2: return function<2>(__VA_ARGS__); \
-        case 3: return function<3>(__VA_ARGS__); \
-        case 4: return function<4>(__VA_ARGS__); \
-        case 5: return function<5>(__VA_ARGS__); \
-        case 6: return function<6>(__VA_ARGS__); \
-        case 7: return function<7>(__VA_ARGS__); \
-        case 8: return function<8>(__VA_ARGS__); \
-    }
-
-template <int WIDTH>
-DEVICE void encode(const float* g, const float* e, float* residual, i64 n, int adaptive, u32 key, u8* codes,
-                   u16* scales, u64* status) {
-    const i64 i = first_element();
+KERNEL(THREADS)
+rounding_add(const float* g, const float* e, float* residual, i64 n, int width, int adaptive, u32 key, u8* codes,
+             u16* scales, u64* status) {
+    const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i - lane() * 8 >= n) return;
 
     // 1. Add the residual, and rotate.
-    const bool rotated = WIDTH <= ROTATED_WIDTH;
-    const int lanes_per_block = 1 << (block_bits(WIDTH) - 3);
+    const bool rotated = width <= ROTATED_WIDTH;
+    const int lanes_per_block = 1 << (block_bits(width) - 3);
     float update[8];  // the lane's elements of g
     float c[8];       // g + e, and finally the new residual
     float y[8];       // what is quantised: g + e, rotated if the width is small
-    load_eight(g, e, i, n, update, c);
-    for (int q = 0; q < 8; ++q) y[q] = c[q];
+    load_eight(g, nullptr, i, n, update);
+    if (e) load_eight(e, nullptr, i, n, c);
+    for (int q = 0; q < 8; ++q) y[q] = c[q] = e ? __fadd_rn(update[q], c[q]) : update[q];
     if (rotated) {
         flip_by_key(y, key);
         hadamard(y);
     }
 
     // 2. The lanes of a block find its top: the largest magnitude, or with 1 bit the mean one.
-    u32 top_bits = WIDTH == 1 ? mean_magnitude(y) : largest(y);
-    if (WIDTH > 1)
-        for (int d = 1; d < lanes_per_block; d <<= 1) top_bits = max(top_bits, __shfl_xor_sync(ALL, top_bits, d));
+    u32 top_bits = width == 1 ? mean_magnitude(y) : largest(y);
+    for (int d = 1; d < lanes_per_block; d <<= 1) top_bits = max(top_bits, __shfl_xor_sync(ALL, top_bits, d));
     note_if_any(top_bits >= LIMIT, status);
-    const u32 spread = adaptive && has_geometric_levels(WIDTH) ? geometric_scale(update, y, top_bits) : 0;
-    const i64 block = i >> block_bits(WIDTH);
-    if (block >= blocks_of(n, WIDTH)) return;
+    const u32 spread = adaptive && has_geometric_levels(width) ? geometric_scale(update, y, top_bits) : 0;
+    const i64 block = i >> block_bits(width);
+    if (block >= blocks_of(n, width)) return;
 
     // 3. Write the codes and the scale. A block whose top is out of range keeps the levels and the scale 0.
     u32 levels[8] = {};
@@ -275,22 +187,22 @@ DEVICE void encode(const float* g, const float* e, float* residual, i64 n, int a
         const float top = __uint_as_float(top_bits);
         if (spread) {
             scale = spread;
-            geometric_levels(y, scale, WIDTH, levels);
-        } else if (WIDTH == 1) {
+            geometric_levels(y, scale, width, levels);
+        } else if (width == 1) {
             scale = (top_bits + 0x8000) >> 16;
         } else {
-            scale = rotated ? two_levels(y, top, levels) : even_levels(y, top, WIDTH, levels);
+            scale = rotated ? two_levels(y, top, levels) : even_levels(y, top, width, levels);
         }
     }
     u64 word = 0;
-    for (int q = 0; q < 8; ++q) word |= code_at(q, WIDTH, levels[q], y[q]);
-    store_codes(codes + i / 8 * WIDTH, WIDTH, word);
+    for (int q = 0; q < 8; ++q) word |= code_at(q, width, levels[q], y[q]);
+    store_codes(codes + i / 8 * width, width, word);
     if ((lane() & (lanes_per_block - 1)) == 0) scales[block] = (u16)scale;
     if (!residual) return;
 
     // 4. The new residual is the difference from what a receiver decodes.
     float sent[8] = {};
-    add_decoded<WIDTH>(word, scale, 1.0f, sent);
+    add_decoded(word, width, scale, 1.0f, sent);
     if (rotated) {
         hadamard(sent);
         flip_by_key(sent, key);
@@ -299,27 +211,21 @@ DEVICE void encode(const float* g, const float* e, float* residual, i64 n, int a
     store_eight(residual, i, n, c);
 }
 
-KERNEL(THREADS)
-rounding_add(const float* g, const float* e, float* residual, i64 n, int width, int adaptive, u32 key, u8* codes,
-             u16* scales, u64* status) {
-    CALL_WITH_WIDTH(encode, g, e, residual, n, adaptive, key, codes, scales, status)
-}
-
 // No address depends on the contents of ``rows`` or ``scales``, so any bytes are safe.
-template <int WIDTH>
-DEVICE void decode(const u8* rows, const u16* scales, const float* shares, i64 m, u32 key, float factor,
-                   const float* base, float weight, float* out, i64 n) {
-    const i64 i = first_element();
-    const i64 block = i >> block_bits(WIDTH);
-    const i64 blocks = blocks_of(n, WIDTH);
+KERNEL(THREADS)
+rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int width, u32 key, float factor,
+             const float* base, float weight, float* out, i64 n) {
+    const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
+    const i64 block = i >> block_bits(width);
+    const i64 blocks = blocks_of(n, width);
     if (block >= blocks) return;
-    const u8* codes = rows + i / 8 * WIDTH;
+    const i64 row_bytes = (blocks << (block_bits(width) - 3)) * width;
     float sum[8] = {};
-    if (is_one_load(rows, WIDTH))  // A row has a multiple of 8 bytes, so all rows are aligned alike.
-        add_rows<WIDTH, true, 4>(codes, scales + block, shares, m, blocks, sum);
-    else
-        add_rows<WIDTH, false, 1>(codes, scales + block, shares, m, blocks, sum);
-    if (WIDTH <= ROTATED_WIDTH) {
+    for (i64 j = 0; j < m; ++j) {
+        const u64 word = load_codes(rows + j * row_bytes + i / 8 * width, width);
+        add_decoded(word, width, scales[j * blocks + block], shares ? shares[j] : 1.0f, sum);
+    }
+    if (width <= ROTATED_WIDTH) {
         hadamard(sum);
         flip_by_key(sum, key);
     }
@@ -330,10 +236,4 @@ DEVICE void decode(const u8* rows, const u16* scales, const float* shares, i64 m
         for (int q = 0; q < 8; ++q) sum[q] = __fadd_rn(__fmul_rn(weight, x[q]), sum[q]);
     }
     store_eight(out, i, n, sum);
-}
-
-KERNEL(THREADS_TIMES_5)
-rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int width, u32 key, float factor,
-             const float* base, float weight, float* out, i64 n) {
-    CALL_WITH_WIDTH(decode, rows, scales, shares, m, key, factor, base, weight, out, n)
 }

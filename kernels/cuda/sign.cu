@@ -45,63 +45,30 @@ DEVICE Chunk chunk_of(i64 n, const i64* bounds, i64 segments) {
     return chunk;
 }
 
-DEVICE int size_of(const Chunk& chunk) { return (int)(chunk.stop - chunk.start); }
-
-// Returns whether the chunk is whole and lies in one segment. With aligned arrays, such a chunk takes the FAST path.
-DEVICE bool is_plain(const Chunk& chunk) { return size_of(chunk) == CHUNK && chunk.first == chunk.last; }
-
-// Returns the place in the chunk of a lane's first element in run j. A lane has 4 neighbouring elements in each run.
-DEVICE int run_offset(int j) { return j * 128 + lane() * 4; }
-
-// Calls visit(j, q) for the lane's elements in segment s, in COUNT runs from run `from` on.
-template <bool FAST, int COUNT, typename Visit>
-DEVICE void for_segment(const i64* bounds, const Chunk& chunk, i64 s, int from, Visit visit) {
-    const int low = FAST || s == chunk.first ? 0 : (int)(bounds[s] - chunk.start);
-    const int high = (int)((FAST || s == chunk.last ? chunk.stop : bounds[s + 1]) - chunk.start);
-#pragma unroll
-    for (int j = from; j < from + COUNT; ++j)
-#pragma unroll
-        for (int q = 0; q < 4; ++q)
-            if (FAST || (low <= run_offset(j) + q && run_offset(j) + q < high)) visit(j, q);
+// Returns the scale of element i. An element past the chunk's end gets that of the last one.
+DEVICE float scale_at(const float* scales, const i64* bounds, const Chunk& chunk, i64 i) {
+    const i64 at = i < chunk.stop ? i : chunk.stop - 1;
+    return scales[segment_of(bounds, chunk.first, chunk.last, at)];
 }
-
-// Calls visit(j, q, scale) for the lane's elements in COUNT runs from run `from` on, with their segments' scales.
-template <bool FAST, int COUNT, typename Visit>
-DEVICE void for_elements(const float* scales, const i64* bounds, const Chunk& chunk, int from, Visit visit) {
-#pragma unroll 1
-    for (i64 s = chunk.first; s <= (FAST ? chunk.first : chunk.last); ++s) {
-        const float scale = scales[s];
-        for_segment<FAST, COUNT>(bounds, chunk, s, from, [&](int j, int q) { visit(j, q, scale); });
-    }
-}
-
-// Loads a lane's elements of COUNT runs from run `from` on.
-template <bool FAST, int COUNT>
-DEVICE void load_runs(const float* p, const Chunk& chunk, int from, float (&x)[RUNS][4]) {
-#pragma unroll
-    for (int j = from; j < from + COUNT; ++j) load_quad<FAST>(p + chunk.start, run_offset(j), size_of(chunk), x[j]);
-}
-
-template <bool FAST>
-DEVICE void store_runs(float* p, const Chunk& chunk, const float (&x)[RUNS][4]) {
-#pragma unroll
-    for (int j = 0; j < RUNS; ++j) store_quad<FAST>(p + chunk.start, run_offset(j), size_of(chunk), x[j]);
-}
-
-// Returns what is left of c when its sign has been sent with this scale.
-DEVICE float residual_of(float c, float scale) { return __fsub_rn(c, copysignf(scale, c)); }
 
 // Loads RUNS / 2 runs of g from run ``half`` on, and adds their error-feedback residual.
+// In lane l, x[j][q] is element 128 j + 4 l + q of the warp's chunk.
 template <bool FAST>
-DEVICE void correct(const float* g, const float* e, const float* e_scales, const i64* bounds, const Chunk& chunk,
+DEVICE void correct(const float* g, const float* e, const float* e_scales, const i64* bounds, const Chunk& chunk, i64 n,
                     int half, float (&x)[RUNS][4]) {
-    float y[RUNS][4];
-    load_runs<FAST, RUNS / 2>(g, chunk, half, x);
+    float y[RUNS / 2][4];
+#pragma unroll
+    for (int j = 0; j < RUNS / 2; ++j)
+        load_quad<FAST>(g, chunk.start + (half + j) * 128 + lane() * 4, n, x[half + j]);
     if (!e) return;
-    load_runs<FAST, RUNS / 2>(e, chunk, half, y);
-    for_elements<FAST, RUNS / 2>(e_scales, bounds, chunk, half, [&](int j, int q, float scale) {
-        x[j][q] = __fadd_rn(x[j][q], residual_of(y[j][q], scale));
-    });
+#pragma unroll
+    for (int j = 0; j < RUNS / 2; ++j) load_quad<FAST>(e, chunk.start + (half + j) * 128 + lane() * 4, n, y[j]);
+#pragma unroll
+    for (int j = 0; j < RUNS / 2; ++j)
+        for (int q = 0; q < 4; ++q) {
+            const float scale = scale_at(e_scales, bounds, chunk, chunk.start + (half + j) * 128 + lane() * 4 + q);
+            x[half + j][q] = __fadd_rn(x[half + j][q], __fsub_rn(y[j][q], copysignf(scale, y[j][q])));
+        }
 }
 
 // Packs the sign bits of the warp's chunk. Lane l returns the chunk's l-th 32-bit word.
@@ -121,12 +88,17 @@ DEVICE u32 pack_signs(const float (&x)[RUNS][4]) {
 }
 
 // Writes the sum of the chunk's magnitudes in each segment that it overlaps. The whole warp must call this.
-template <bool FAST>
 DEVICE void sum_segments(const float (&x)[RUNS][4], const i64* bounds, const Chunk& chunk, double* partials) {
-#pragma unroll 1
-    for (i64 s = chunk.first; s <= (FAST ? chunk.first : chunk.last); ++s) {
+    for (i64 s = chunk.first; s <= chunk.last; ++s) {
+        const i64 low = s == chunk.first ? chunk.start : bounds[s];
+        const i64 high = s == chunk.last ? chunk.stop : bounds[s + 1];
         double sum = 0;
-        for_segment<FAST, RUNS>(bounds, chunk, s, 0, [&](int j, int q) { sum += (double)fabsf(x[j][q]); });
+#pragma unroll
+        for (int j = 0; j < RUNS; ++j)
+            for (int q = 0; q < 4; ++q) {
+                const i64 i = chunk.start + j * 128 + lane() * 4 + q;
+                if (i >= low && i < high) sum += (double)fabsf(x[j][q]);
+            }
         sum = warp_sum(sum);
         if (lane() == 0) partials[chunk.number + s] = sum;
     }
@@ -136,18 +108,21 @@ template <bool FAST>
 DEVICE void pack_chunk(const float* g, const float* e, const float* e_scales, float* c, const i64* bounds,
                        const Chunk& chunk, i64 n, u8* bits, double* partials, u64* status) {
     float x[RUNS][4];
-#pragma unroll
-    for (int half = 0; half < RUNS; half += RUNS / 2) correct<FAST>(g, e, e_scales, bounds, chunk, half, x);
-    if (c) store_runs<FAST>(c, chunk, x);
+    for (int half = 0; half < RUNS; half += RUNS / 2) correct<FAST>(g, e, e_scales, bounds, chunk, n, half, x);
     bool bad = false;
 #pragma unroll
-    for (int j = 0; j < RUNS; ++j)
-        for (int q = 0; q < 4; ++q) bad |= magnitude(x[j][q]) >= INFINITE;
+    for (int j = 0; j < RUNS; ++j) {
+        if (c) store_quad<FAST>(c, chunk.start + j * 128 + lane() * 4, n, x[j]);
+        for (int q = 0; q < 4; ++q) {
+            if (!FAST && chunk.start + j * 128 + lane() * 4 + q >= n) x[j][q] = 0.0f;
+            bad |= magnitude(x[j][q]) >= INFINITE;
+        }
+    }
     note_if_any(bad, status);
     const u32 word = pack_signs(x);
     const i64 byte = chunk.start / 8 + lane() * 4;
     store_word(bits + byte, (n + 7) / 8 - byte, word);
-    sum_segments<FAST>(x, bounds, chunk, partials);
+    sum_segments(x, bounds, chunk, partials);
 }
 
 KERNEL(THREADS)
@@ -155,7 +130,7 @@ sign_pack(const float* g, const float* e, const float* e_scales, float* c, i64 n
           u8* bits, double* partials, u64* status) {
     if (((i64)blockIdx.x * WARPS + warp()) * CHUNK >= n) return;
     const Chunk chunk = chunk_of(n, bounds, segments);
-    if (is_plain(chunk) && aligned(g, 16) && aligned(e, 16) && aligned(c, 16))
+    if (chunk.start + CHUNK <= n && aligned(g, 16) && aligned(e, 16) && aligned(c, 16))
         pack_chunk<true>(g, e, e_scales, c, bounds, chunk, n, bits, partials, status);
     else
         pack_chunk<false>(g, e, e_scales, c, bounds, chunk, n, bits, partials, status);
@@ -199,56 +174,54 @@ sign_scales(const double* partials, const i64* bounds, i64 segments, int each, f
     }
 }
 
-template <bool FAST>
-DEVICE void residual_chunk(const float* c, const i64* bounds, const Chunk& chunk, const float* scales, float* out) {
-    float x[RUNS][4];
-    load_runs<FAST, RUNS>(c, chunk, 0, x);
-    for_elements<FAST, RUNS>(scales, bounds, chunk, 0, [&](int j, int q, float scale) {
-        x[j][q] = residual_of(x[j][q], scale);
-    });
-    store_runs<FAST>(out, chunk, x);
-}
-
 KERNEL(THREADS)
 sign_residual(const float* c, i64 n, const i64* bounds, i64 segments, const float* scales, float* out) {
     if (((i64)blockIdx.x * WARPS + warp()) * CHUNK >= n) return;
     const Chunk chunk = chunk_of(n, bounds, segments);
-    if (is_plain(chunk) && aligned(c, 16) && aligned(out, 16))
-        residual_chunk<true>(c, bounds, chunk, scales, out);
-    else
-        residual_chunk<false>(c, bounds, chunk, scales, out);
-}
-
-template <bool FAST>
-DEVICE void add_chunk(const u8* bits, const i64* bounds, const Chunk& chunk, const float* scales, float weight,
-                      int adds, float* out) {
-    float x[RUNS][4] = {};
-    if (adds) load_runs<FAST, RUNS>(out, chunk, 0, x);
-    bits += chunk.start / 8;
-    u32 signs = 0;  // bit 4 j + q belongs to x[j][q]
-#pragma unroll
+    const bool fast = chunk.start + CHUNK <= n && aligned(c, 16) && aligned(out, 16);
+#pragma unroll 4
     for (int j = 0; j < RUNS; ++j) {
-        // A lane's 4 elements are the lower or the upper half of a byte.
-        const int offset = run_offset(j);
-        if (FAST || offset < size_of(chunk)) signs |= ((u32)bits[offset / 8] >> (offset & 4) & 15) << 4 * j;
+        const i64 i = chunk.start + j * 128 + lane() * 4;
+        float x[4];
+        if (fast)
+            load_quad<true>(c, i, n, x);
+        else
+            load_quad<false>(c, i, n, x);
+        for (int q = 0; q < 4; ++q)
+            x[q] = __fsub_rn(x[q], copysignf(scale_at(scales, bounds, chunk, i + q), x[q]));
+        if (fast)
+            store_quad<true>(out, i, n, x);
+        else
+            store_quad<false>(out, i, n, x);
     }
-    for_elements<FAST, RUNS>(scales, bounds, chunk, 0, [&](int j, int q, float scale) {
-        const float step = __fmul_rn(weight, scale);
-        x[j][q] = __fadd_rn(x[j][q], signs >> (4 * j + q) & 1 ? -step : step);
-    });
-    store_runs<FAST>(out, chunk, x);
 }
 
 // Without ``adds``, out counts as zeros and is not read.
-KERNEL(THREADS_TIMES_4)
+KERNEL(THREADS)
 sign_add(const u8* bits, i64 n, const i64* bounds, i64 segments, const float* scales, float weight, int adds,
          float* out) {
     if (((i64)blockIdx.x * WARPS + warp()) * CHUNK >= n) return;
     const Chunk chunk = chunk_of(n, bounds, segments);
-    if (is_plain(chunk) && aligned(out, 16))
-        add_chunk<true>(bits, bounds, chunk, scales, weight, adds, out);
-    else
-        add_chunk<false>(bits, bounds, chunk, scales, weight, adds, out);
+    const bool fast = chunk.start + CHUNK <= n && aligned(out, 16);
+#pragma unroll 4
+    for (int j = 0; j < RUNS; ++j) {
+        const i64 i = chunk.start + j * 128 + lane() * 4;
+        float x[4] = {};
+        // A lane's 4 elements are the lower or the upper half of a byte.
+        const u32 signs = i < n ? (u32)bits[i / 8] >> (i & 4) : 0;
+        if (adds && fast)
+            load_quad<true>(out, i, n, x);
+        else if (adds)
+            load_quad<false>(out, i, n, x);
+        for (int q = 0; q < 4; ++q) {
+            const float step = __fmul_rn(weight, scale_at(scales, bounds, chunk, i + q));
+            x[q] = __fadd_rn(x[q], signs >> q & 1 ? -step : step);
+        }
+        if (fast)
+            store_quad<true>(out, i, n, x);
+        else
+            store_quad<false>(out, i, n, x);
+    }
 }
 
 // Writes weight * g plus m payloads to out. Payload j has the signs of row j, and steps[j] as its segments' scales.

@@ -88,13 +88,13 @@ DEVICE u32 sample_rank(u32 k, u32 n, u32 size) {
 }
 
 // Returns the index of sample s. The sample is stratified: one run of 8 at a pseudo-random place in each part.
-// A smaller buffer is its own sample, and its last element stands in for the missing ones.
-DEVICE u32 sample_at(u32 s, u32 n) {
-    constexpr u32 RUNS = SAMPLE_THREADS * SAMPLES / 8;
+DEVICE i64 sample_at(u32 s, i64 n, u32 size) {
+    if (size == n) return s;
     const u32 run = s / 8;
-    const u32 part = max(n / RUNS, 8u);
+    const u32 runs = size / 8;
+    const i64 part = n / runs;
     const u32 mixed = (run + 1) * 2654435761u;
-    return min(run * part + (mixed >> 8) % (part - 7) + s % 8, n - 1);
+    return run * part + (i64)((mixed >> 8) % (u32)(part - 7)) + s % 8;
 }
 
 KERNEL(SAMPLE_THREADS)
@@ -115,12 +115,13 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
         return;
     }
 
-    // Each thread holds the magnitudes of SAMPLES elements. No branch separates their loads, so many are in flight.
+    // Each thread holds the magnitudes of SAMPLES sampled elements.
     u32 x[SAMPLES];
 #pragma unroll
     for (int j = 0; j < SAMPLES; ++j) {
-        const u32 i = sample_at(j * SAMPLE_THREADS + threadIdx.x, (u32)n);
-        x[j] = magnitude(__fadd_rn(g[i], e ? e[i] : 0.0f));
+        const u32 s = j * SAMPLE_THREADS + threadIdx.x;
+        const i64 i = sample_at(s, n, size);
+        x[j] = s < size ? magnitude(e ? __fadd_rn(g[i], e[i]) : g[i]) : 0;
     }
 
     // Radix selection of the magnitude with that rank in the sample.
@@ -222,12 +223,12 @@ topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, i
         if (!(held.above[j] | held.equal[j])) continue;
         const u64 at = shared.before + widen(before[j]);
         // These count the earlier elements of the whole buffer that are above `low`, and equal to it.
-        u32 above = (u32)first_of(at);
-        u32 equal = (u32)second_of(at);
+        u64 above = first_of(at);
+        u64 equal = second_of(at);
         for (int q = 0; q < 4; ++q) {
             const bool is_above = held.above[j] >> q & 1;
             const bool is_equal = held.equal[j] >> q & 1;
-            const u32 place = above + min(equal, k);
+            const u64 place = above + (equal < k ? equal : k);
             if ((is_above && above < room) || (is_equal && equal < k && above <= room)) {
                 list_indices[place] = (int)(start + j * THREADS * 4 + q);
                 list_values[place] = held.x[j][q];
@@ -306,13 +307,11 @@ topk_emit(const int* list_indices, const float* list_values, const float* g, con
         if ((i64)tile * THREADS * QUADS >= size) return;
         u32 before[QUADS], kinds[QUADS];
         float x[QUADS];
-        u32 origins[QUADS];  // the elements' indices in c, loaded here so that the look-back hides the wait
         const i64 start = (i64)tile * THREADS * QUADS + threadIdx.x;
 #pragma unroll
         for (int j = 0; j < QUADS; ++j) {
             const i64 i = start + j * THREADS;
             x[j] = i < size ? value_of(source, list_values, g, e, c, (u32)i) : 0.0f;
-            origins[j] = i < size && source != WHOLE_BUFFER ? (u32)list_indices[i] : (u32)i;
         }
 #pragma unroll
         for (int j = 0; j < QUADS; ++j) {
@@ -329,9 +328,11 @@ topk_emit(const int* list_indices, const float* list_values, const float* g, con
             const u64 place = above + (equal < ties ? equal : ties);
             // Skip an element below the threshold, and a tie (the upper half of kinds[j]) once enough are taken.
             if (!kinds[j] || (kinds[j] >> 16 && equal >= ties) || place >= k) continue;
-            indices[place] = (int)origins[j];
+            const u32 i = (u32)(start + j * THREADS);
+            const u32 index = source == WHOLE_BUFFER ? i : (u32)list_indices[i];
+            indices[place] = (int)index;
             values[place] = x[j];
-            if (c) c[origins[j]] = 0.0f;
+            if (c) c[index] = 0.0f;
         }
     }
 }

@@ -199,15 +199,6 @@ def law_rounded(subject: Subject, n: int) -> None:
     rounding_laws.limits(subject, n)
 
 
-def law_rounded_sums(subject: Subject, n: int) -> None:
-    rounding_laws.sums(subject, n)
-    # The CUDA kernel loads 11 rows in batches of 4, 4, 2 and 1.
-    x = data_of("gaussian", min(n, 300))
-    for width in (1, 2, 4, 8):
-        rows, scales = rounding_laws.random_rows(11, x.size, width, 0)
-        rounding_laws.check_sum_rounded(subject, rows, scales, data_of("gaussian", 11), width, x)
-
-
 def law_chunks(subject: Subject, n: int) -> None:
     forms = itertools.cycle(
         ((4096, 64, 2), (64, 8, 3), (4096, 8, 8), (256, 256, 1), (1000, 104, 4), (8, 64, 2))
@@ -305,7 +296,7 @@ LAWS: Final[dict[str, Law]] = {
     "merge": law_merge,
     "quantize": law_quantize,
     "rounded": law_rounded,
-    "rounded_sums": law_rounded_sums,
+    "rounded_sums": rounding_laws.sums,
     "chunks": law_chunks,
     "gaps": law_gaps,
     "mask": law_mask,

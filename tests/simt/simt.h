@@ -487,22 +487,9 @@ T atomicCAS(T* p, T expected, T x) {
 inline int __popc(unsigned x) { return __builtin_popcount(x); }
 inline int __ffs(unsigned x) { return __builtin_ffs(static_cast<int>(x)); }
 inline int __clz(unsigned x) { return x ? __builtin_clz(x) : 32; }
-inline unsigned __byte_perm(unsigned low, unsigned high, unsigned selectors) {
-    const uint64_t bytes = uint64_t{high} << 32 | low;
-    unsigned word = 0;
-    for (int b = 0; b < 4; ++b) word |= static_cast<unsigned>(bytes >> 8 * (selectors >> 4 * b & 7) & 255) << 8 * b;
-    return word;
-}
 inline unsigned __float_as_uint(float x) { return static_cast<unsigned>(simt::bits_of(x)); }
 inline float __uint_as_float(unsigned x) { return simt::from_bits<float>(x); }
 inline float __fadd_rn(float a, float b) { return a + b; }
-inline float __fadd_rd(float a, float b) {
-    const float sum = a + b;
-    const float b_part = sum - a;
-    const float error = (a - (sum - b_part)) + (b - b_part);  // exact, by Knuth's two-sum
-    return error < 0 ? std::nextafter(sum, -INFINITY) : sum;
-}
-inline float __fmaf_rn(float a, float b, float c) { return std::fma(a, b, c); }
 inline float __fsub_rn(float a, float b) { return a - b; }
 inline float __fmul_rn(float a, float b) { return a * b; }
 inline float __fdiv_rn(float a, float b) { return a / b; }

@@ -45,8 +45,7 @@ def finds(folder: Path, tile: int, closed: int) -> bool:
     return bool(out[0] == sums[tile] - values[tile] and states[tile] == sums[tile] | PREFIX)
 
 
-TILES = (1, 2, 31, 32, 33, 64, 65, 100, 128, 129, 300)
-CASES = [(tile, closed) for tile in TILES for closed in {0, tile // 2, tile - 1}]
+CASES = [(tile, closed) for tile in (1, 2, 31, 32, 33, 64, 65, 100) for closed in {0, tile // 2, tile - 1}]
 
 
 @pytest.mark.slow
@@ -64,8 +63,7 @@ def test_look_back_sums_partial_and_complete_tiles(
     [
         ("if (closed) break;", "break;"),
         ("__ffs(closed) - 1", "__ffs(closed)"),
-        ("lane_sum += seen", "lane_sum = seen"),
-        ("at -= 32 * WINDOWS", "at -= 32"),
+        ("before += warp_sum", "before = warp_sum"),
         (": 31;", ": 30;"),
     ],
 )

@@ -50,14 +50,6 @@ MUTATIONS = [
     Mutation("sign.cu", "partials[chunk.number + s] = sum", "partials[chunk.number] = sum", "sign", "sign"),
     Mutation("quantize.cu", "x += rule.key1;", "", "quantize", "quantize"),
     Mutation("rounding.cu", "counts[q] >= squares", "counts[q] > squares", "rounding", "rounded"),
-    Mutation("rounding.cu", "__fadd_rd(raised", "__fadd_rn(raised", "rounding", "rounded"),
-    Mutation("rounding.cu", "shares += BATCH", "shares += 1", "rounding", "rounded_sums"),
-    Mutation(
-        "rotation.cu", "__syncthreads();  // wait for the other warps' rows", "", "rotation", "rotated_signs"
-    ),
-    Mutation(
-        "rotation.cu", "__syncthreads();  // wait for the other warps' col", "//", "rotation", "rotated_signs"
-    ),
     Mutation("chunks.cu", "same < ties)", "same <= ties)", "chunks", "chunks"),
     Mutation("sparse.cu", "a.indices[i - 1] != b.indices[j]", "true", "sparse", "merge"),
     Mutation("sparse.cu", "index <= before", "index < before", "sparse", "scatter"),

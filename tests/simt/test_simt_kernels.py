@@ -104,11 +104,6 @@ def test_sign_scales_of_thousands_of_segments(built: Path) -> None:
     check_add_sign(subject(built, Order.SHUFFLED), data_of("gaussian", n), data_of("gaussian", n, 2), bounds)
 
 
-@pytest.mark.parametrize("n", [256 * 64, 256 * 70 + 3])
-def test_rotated_signs_span_several_tiles(built: Path, n: int) -> None:
-    LAWS["rotated_signs"](subject(built, Order.SHUFFLED), n)
-
-
 def test_workspaces_are_reused(built: Path) -> None:
     class Counting(Interpreter):
         taken = 0

@@ -37,8 +37,6 @@ GAPS_WORDS: Final = 24 // 8
 CHUNK: Final = 1024
 """The elements per warp in sign.cu."""
 WARPS: Final = THREADS // 32
-COLUMNS: Final = 32
-"""The rotated blocks that a thread block of rotation.cu encodes or decodes."""
 SMALL_BLOCK: Final = 1024
 """The largest quantisation block that a warp holds in registers."""
 MERGED: Final = 8 * THREADS
@@ -197,11 +195,11 @@ class Cuda:
 
     def encode_rotated(self, x: Array, flips: Array, sent: Array, bits: Array, scales: Array) -> None:
         args = (x, np.int64(x.size), flips, sent, bits, scales)
-        self._run("rotation", "rotation_encode", _parts(scales.size, COLUMNS), args)
+        self._run("rotation", "rotation_encode", _parts(scales.size, WARPS), args)
 
     def add_rotated(self, rows: Array, scales: Array, flips: Array, out: Array) -> None:
         args = (rows, scales, np.int64(rows.shape[0]), flips, np.int64(out.size), out)
-        self._run("rotation", "rotation_add", _parts(scales.shape[1], COLUMNS), args)
+        self._run("rotation", "rotation_add", _parts(scales.shape[1], WARPS), args)
 
     def majority(self, rows: Array, out: Array) -> None:
         args = (rows, np.uint32(rows.shape[0]), np.int64(out.size), out)
