@@ -27,7 +27,7 @@ from hpc_fl.bench.record import Record, format_value
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.training.determinism import deterministic_cudnn
 
-_EXECUTORS: Final = dict.fromkeys(("auto", "loop", "vmap", "graphs"))
+_EXECUTORS: Final = dict.fromkeys(("auto", "loop", "vmap"))
 _GRAPHS: Final = "graphs10"
 _PFL: Final = "pfl"
 _GRAPHS_TARGET: Final = 1.25
@@ -160,7 +160,7 @@ def _warm_up(name: str, tiny: bool, parent: Path) -> None:
 
 
 def _train(run: Run, data: Data, folder: Path) -> torch.nn.Module:
-    """Train through ``train`` without a callback, beside which ``auto`` would not replay graphs."""
+    """Train through ``train`` without a callback, beside which ``auto`` takes only the loop."""
     task = data.task
     x, y = data.x.numpy(), data.y.numpy()
     owners = np.repeat(np.arange(task.parties), data.sizes)

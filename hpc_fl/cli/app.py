@@ -115,8 +115,8 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
             stored = folder.kept_config().model_dump(mode="json")
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
-            # With auto, a resumed run keeps these executors, unless the overrides split the model.
-            if stored["training"]["executor"] in ("vmap", "graphs"):
+            # With auto, a resumed run keeps vmap, unless the overrides split the model.
+            if stored["training"]["executor"] == "vmap":
                 stored["training"]["executor"] = "auto"
             # The run takes these over from its folder too, unless the overrides ask for another split.
             stored["parallel"] |= {"trace": None, "microbatches": None}

@@ -68,7 +68,7 @@ UNRESTRICTED: Final = frozenset(
     | {"parallel.trace"}
     # These values switch nothing on.
     | {"pace=synchronous", "exchange.aggregator=mean", "training.dtype=float32"}
-    | choices("training.executor", "auto loop graphs")
+    | choices("training.executor", "auto loop")
 )
 """Options that no mode or privacy feature has to implement."""
 

@@ -359,12 +359,11 @@ class Training(Section):
 
     The label -100 is always ignored. Your own functions and a model's own loss get both labels unchanged.
     """
-    executor: Literal["auto", "loop", "graphs", "vmap", "hogwild"] = "auto"
+    executor: Literal["auto", "loop", "vmap", "hogwild"] = "auto"
     """How a rank trains its parties.
 
     ``loop`` trains one party at a time, ``vmap`` many at once, and ``hogwild`` one with lock-free threads.
-    ``graphs`` replays the loop's steps as CUDA graphs, for several parties at once. ``auto`` takes ``graphs``
-    where it can, and measures that or ``loop`` against ``vmap`` once.
+    ``auto`` measures ``loop`` and ``vmap`` once.
     """
     dtype: Literal["float32", "bfloat16", "float16"] | None = None
     """Convert the model to this dtype, as ``module.bfloat16()`` does.

@@ -1,6 +1,5 @@
 """Restoring and seeding the global generators of torch, NumPy and :mod:`random` around a block."""
 
-import pickle
 import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -33,13 +32,6 @@ def seeded_numpy(seed: int, *, enabled: bool = True) -> Iterator[None]:
         with GLOBAL_GENERATORS:
             random.setstate(python_state)
             np.random.set_state(numpy_state)  # noqa: NPY002
-
-
-def host_generator_states() -> object:
-    """Return a value that changes when Python, NumPy or torch draws from its global generator on the host."""
-    with GLOBAL_GENERATORS:
-        numpy_state = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
-        return random.getstate(), numpy_state, torch.default_generator.get_state().numpy().tobytes()
 
 
 def restored_generators() -> ExitStack:

@@ -71,9 +71,9 @@ def config_for_resume(
         stored["evaluate"]["every"]
     )
     splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
-    stored["training"]["executor"] = _executor_from_now_on(
-        config.training.executor, stored["training"]["executor"], splits=splits, own_callbacks=own_callbacks
-    )
+    needs_loop = splits or (own_callbacks and stored["training"]["executor"] == "vmap")
+    if config.training.executor == "loop" or (config.training.executor == "auto" and needs_loop):
+        stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
@@ -105,14 +105,6 @@ def config_for_resume(
     if feedback_warning:
         logger.warning(recorded(f"exchange.error_feedback: the run in {folder.path} {feedback_warning}"))
     return resumed
-
-
-def _executor_from_now_on(requested: str, stored: str, *, splits: bool, own_callbacks: bool) -> str:
-    """Return the stored executor, unless the loop takes over, as it can from any, or hands over to graphs."""
-    freezes_callbacks = own_callbacks and stored in ("vmap", "graphs")
-    if requested == "loop" or (requested == "auto" and (splits or freezes_callbacks)):
-        return "loop"
-    return "graphs" if requested == "graphs" and stored == "loop" else stored
 
 
 def _names_function_now(key: str, config: Config, kept: Config) -> bool:

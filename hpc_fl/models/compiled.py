@@ -52,14 +52,6 @@ def disable_compilation_of(layer: nn.Module) -> list[_Replaced]:
     return replaced
 
 
-def is_compiled(module: nn.Module) -> bool:
-    """Return whether ``torch.compile`` was applied to the module or to one of its layers."""
-    wrapper = getattr(sys.modules.get("torch._dynamo.eval_frame"), "OptimizedModule", ())
-    return any(
-        isinstance(layer, wrapper) or layer._compiled_call_impl is not None for layer in module.modules()
-    )
-
-
 def outside_compiled_code[Function: Callable[..., Any]](function: Function) -> Function:
     """Return a hook that ``torch.compile`` calls as it is, and does not trace."""
     if "torch._dynamo" not in sys.modules:  # Nothing is compiled, and importing Dynamo takes seconds.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol, TypeAlias
 
@@ -154,13 +153,6 @@ class LocalBuffers:
         """Under secure aggregation, sums a float64 host tensor over the ranks in place. The tensor holds the
         summed state of the given parties, and then their number.
         """
-
-    def in_twin(self, twin: FlatModel) -> LocalBuffers:
-        """Return a view of the same parties' tensors, for a twin of the model that sets no attributes."""
-        view = copy(self)
-        view._model = twin
-        view.attributes = PartyAttributes(twin)
-        return view
 
     def enter(self, party_id: int) -> None:
         """Load the party's personal parameters and local buffers into the module."""

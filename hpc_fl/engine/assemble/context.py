@@ -58,7 +58,7 @@ from hpc_fl.engine.assemble.training.ambiguity import require_one_reading
 from hpc_fl.engine.assemble.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
-from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes, with_group_size
+from hpc_fl.engine.assemble.training.group_memory import with_group_size
 from hpc_fl.engine.assemble.training.users_loss import with_users_loss
 from hpc_fl.engine.assemble.training.work import (
     make_work,
@@ -434,7 +434,6 @@ def _with_training(
         accepted=accepted,
         attributes=attributes,
         resumed=placed.before.resumed,
-        graphs=choice.graphs,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
@@ -508,8 +507,6 @@ def _plan_training(
         sizes=parties.sizes,
         expected=cohort.expected(),
         split=stages is not None,
-        memory=GroupMemory(placed.buffers, sample_bytes(parties.store), transport.local_size),
         own_callbacks=bool(given.callbacks),
-        resumed=placed.before.resumed,
     )
     return with_training(config, speeds, multiplier, choice), work, choice

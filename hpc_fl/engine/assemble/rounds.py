@@ -239,8 +239,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         # Separate buffers, so that the extra pass does not change those of the parties.
         extra_buffers = LocalBuffers(model)
         extra_buffers.attributes = context.buffers.attributes  # Both passes change the one module.
-        in_loop = replace(context.executors, function=None, graphs=None)
-        extra_pass = make_executor(in_loop, model, work, extra_buffers)
+        extra_pass = make_executor(replace(context.executors, function=None), model, work, extra_buffers)
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
 
     # In the other modes, the scheduler applies ``cohort.first`` and ``cohort.within``.

@@ -86,8 +86,7 @@ def with_training(
     values = {
         "training.speeds": speeds,
         "training.dp.multiplier": multiplier,
-        # A run under `graphs` keeps that name where it resumes in the loop.
-        "training.executor": executor.name if config.training.executor == "auto" else None,
+        "training.executor": executor.name,
         "comm.threads": executor.threads,
     }
     return _with_values(config, {key: value for key, value in values.items() if value is not None})

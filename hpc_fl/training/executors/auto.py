@@ -29,7 +29,6 @@ from hpc_fl.training.executors.batched import (
     require_supported,
     step_bytes,
 )
-from hpc_fl.training.executors.graphs import GraphExecutor, GraphPlan
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.executors.trace import draws_random_numbers, first_rows
 from hpc_fl.training.objectives.losses import CustomLoss, Loss
@@ -54,7 +53,6 @@ _ONE_THREAD_TOLERANCE: Final = 1.03
 _MOST_ACTIVATIONS: Final = 4 << 20
 """The bytes of a step's activations beyond which a CPU is bound by arithmetic, so that vmap is not tried."""
 
-BOUND_BY_PYTHON: Final = "in the loop, the GPU would wait for Python"
 _TOO_LARGE: Final = "two models of this size do not fit a group: vmap would train one at a time"
 _FAILED: Final = "a copy of the model could not be timed"
 _OWN_CODE: Final = (
@@ -83,14 +81,12 @@ class ExecutorChoice:
         reason: Why it was chosen, in one line for the log.
         threads: 1 if one thread is enough.
         remark: What the header says beside the name.
-        graphs: The plan of the executor ``graphs``.
     """
 
     name: str
     reason: str
     threads: int | None = None
     remark: str = ""
-    graphs: GraphPlan | None = None
 
 
 def measure_fastest_executor(
@@ -105,7 +101,6 @@ def measure_fastest_executor(
     progress: bool = False,
     own_hooks: bool = False,
     own_callbacks: bool = False,
-    graphs: GraphPlan | None = None,
 ) -> ExecutorChoice:
     """Return the faster executor for this run. Every rank must call this and gets the same choice.
 
@@ -123,13 +118,10 @@ def measure_fastest_executor(
         progress: Print a message before a measurement that takes seconds.
         own_hooks: Whether the user's code runs among the local steps, where its draws shift the loop's masks.
         own_callbacks: Whether the user has given this rank a callback.
-        graphs: With this plan, the executor ``graphs`` stands in for the loop. All ranks have one, or none.
     """
     transport = declare(transport, SPEED)
     obstacle = _obstacle_to_vmap(model, store, work, transport, own_hooks, own_callbacks)
-    if graphs is not None and (obstacle or max_over_ranks(transport, float(_excludes_vmap(model, work)))):
-        return ExecutorChoice(GraphExecutor.name, BOUND_BY_PYTHON)
-    run = (cohort, rounds, transport.size, sparing, obstacle, graphs is not None)
+    run = (cohort, rounds, transport.size, sparing, obstacle)
     cache_key = _cache_key(model, store, work, run)
     cache = CachedMeasurement(transport, "executor", cache_key)
     # A cached choice of vmap holds only if vmap still accepts the model.
@@ -143,7 +135,7 @@ def measure_fastest_executor(
     announces = progress and transport.rank == 0
     threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
     with _copy_of(model) as (timed, received):
-        choice = _measure(timed, received, store, work, threads, cohort, rounds, obstacle, announces, graphs)
+        choice = _measure(timed, received, store, work, threads, cohort, rounds, obstacle, announces)
     if choice.reason != _FAILED:
         cache.keep(asdict(choice))
     return choice
@@ -289,7 +281,6 @@ def _measure(
     rounds: int,
     obstacle: str,
     announces: bool,
-    graphs: GraphPlan | None,
 ) -> ExecutorChoice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     is_large = model.n >= _LARGE_MODEL
@@ -301,12 +292,8 @@ def _measure(
     steps = rounds * cohort * steps_per_party
 
     # Project the whole run's seconds from the time of one step, which is _time_executor's second result.
-    if graphs is None:
-        loop = LoopExecutor(model, store, short_work, LocalBuffers(model))
-        timed = parties[:_TRIAL_PARTIES]
-    else:
-        loop = GraphExecutor(model, store, short_work, LocalBuffers(model), graphs)
-        timed = parties[: _TRIAL_PARTIES * graphs.lanes]
+    loop = LoopExecutor(model, store, short_work, LocalBuffers(model))
+    timed = parties[:_TRIAL_PARTIES]
     loop_seconds, loop_threads = threads.fewest(lambda: steps * _time_executor(loop, timed, received)[1])
     if not math.isfinite(loop_seconds):
         return ExecutorChoice(loop.name, _FAILED)
@@ -338,7 +325,7 @@ def _measure(
     vmap_seconds, vmap_threads = threads.fewest(
         lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
     )
-    reason = f"local training would take {loop_seconds:.3g} s by {loop.name}, {vmap_seconds:.3g} s by vmap"
+    reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
     by_loop = ExecutorChoice(loop.name, reason, loop_threads)
     return ExecutorChoice("vmap", reason, vmap_threads) if vmap_seconds < _MARGIN * loop_seconds else by_loop
 

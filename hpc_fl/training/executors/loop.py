@@ -50,9 +50,6 @@ Backward = Callable[..., Tensor]
 It takes (x, y), or a list of micro-batches if :func:`reads_batches` holds.
 """
 
-Samples = NDArray[np.int64] | NDArray[np.float64]
-"""The number of samples by which a party's update is weighted, with shape (1,)."""
-
 Step = Callable[["LocalStepper", int], Tensor]
 """Takes a party's local step with the given number, and returns the scalar loss of its batch."""
 
@@ -97,28 +94,18 @@ class LoopExecutor:
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         self._model.module.train()
-        with closing(self._feed(party_ids, round_)) as feed, self.watch(round_):
-            for place, party_id in enumerate(party_ids):
-                values = received if isinstance(received, Tensor) else received[place]
-                yield self._train_party(feed, party_id, values, hook)
-
-    def _feed(self, party_ids: Sequence[int], round_: int) -> TensorFeed:
         seed = key(self._work.seed, self.leg) if self.leg else self._work.seed
         feed_class = BatchFeed if self._batched else TensorFeed
-        return feed_class(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)
-
-    def _train_party(
-        self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None
-    ) -> Trained:
-        naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()
-        stream = key(feed.seed, Stream.LOCAL, feed.round_, party_id, self.part.start or 0)
-        numpy_seed = seeded_numpy(stream, enabled=self._may_draw_on_host(hook))
-        with naming, numpy_seed, activity.training([party_id], feed.round_):
-            return self._train_one(feed, party_id, received, hook)
-
-    def _may_draw_on_host(self, hook: StepHook | None) -> bool:
-        """Return whether a party's steps need the generators of NumPy and :mod:`random` to be seeded."""
-        return self._work.seeds_numpy
+        feed = feed_class(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)
+        with closing(feed), self.watch(round_):
+            for place, party_id in enumerate(party_ids):
+                values = received if isinstance(received, Tensor) else received[place]
+                naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()
+                stream = key(seed, Stream.LOCAL, round_, party_id, self.part.start or 0)
+                numpy_seed = seeded_numpy(stream, enabled=self._work.seeds_numpy)
+                with naming, numpy_seed, activity.training([party_id], round_):
+                    trained = self._train_one(feed, party_id, values, hook)
+                yield trained
 
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
         model = self._model
@@ -188,7 +175,8 @@ class LoopExecutor:
 
         return take
 
-    def _weight(self, store: PartyStore, party_id: int) -> Samples:
+    def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64] | NDArray[np.float64]:
+        """Return the number of samples by which the party's update is weighted, with shape (1,)."""
         if store.on_demand:
             return self._on_demand_samples(party_id)
         return samples_of(store, self._work.loss, [party_id])

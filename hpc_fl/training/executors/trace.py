@@ -6,6 +6,7 @@ operations (``torch.func.vmap`` for the forward pass, autograd for the backward 
 both), cleaned of operations that do nothing, and replayed.
 """
 
+import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -24,7 +25,7 @@ from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.flat.segments import Segment
 from hpc_fl.core.forward import logits_of
-from hpc_fl.core.generators import host_generator_states, restored_generators
+from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
@@ -381,8 +382,8 @@ def preserved_generators() -> Iterator[None]:
 
 def _rng_states(device: torch.device) -> tuple[Any, ...]:
     """Return the states of all random generators that a module on ``device`` may draw from."""
-    _, *on_device = default_generators([device])
-    return host_generator_states(), [generator.get_state().tolist() for generator in on_device]
+    states = [generator.get_state().tolist() for generator in default_generators([device])]
+    return random.getstate(), repr(np.random.get_state()), states  # noqa: NPY002
 
 
 def _refusal(reason: str) -> ModelError:

@@ -110,22 +110,16 @@ def loss_shares(call: ModelCall, loss: Loss, batches: Sequence[Batch]) -> list[f
     return [weight / max(1, sum(weights)) for weight in weights]
 
 
-def step_shares(call: ModelCall, loss: Loss, batches: Sequence[Batch]) -> tuple[float, ...]:
-    """Return :func:`loss_shares` for the micro-batches of a step, without counting labels needlessly."""
-    is_single = len(batches) == 1 and not (isinstance(loss, OwnLoss) or loss.reduces)
-    return (1.0,) if is_single else tuple(loss_shares(call, loss, batches))
-
-
-def backward_batches(
-    model: FlatModel, loss: Loss, batches: Sequence[Batch], shares: Sequence[float] = ()
-) -> Tensor:
+def backward_batches(model: FlatModel, loss: Loss, batches: Sequence[Batch]) -> Tensor:
     """Add the gradient of the mean loss over the micro-batches to ``.grad``, and return that loss.
 
-    A micro-batch whose labels are all ignored is skipped, because a model's own loss would be 0/0. A caller
-    that has the micro-batches' :func:`step_shares` may pass them.
+    A micro-batch whose labels are all ignored is skipped, because a model's own loss would be 0/0.
     """
+    # The labels of a single batch need not be counted.
+    is_single = len(batches) == 1 and not (isinstance(loss, OwnLoss) or loss.reduces)
+    shares = [1.0] if is_single else loss_shares(model.call, loss, batches)
     total = None
-    for batch, share in zip(batches, shares or step_shares(model.call, loss, batches), strict=True):
+    for batch, share in zip(batches, shares, strict=True):
         if share:
             part_loss = mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
             part_loss = part_loss if share == 1 else part_loss * share

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -28,8 +28,6 @@ from hpc_fl.engine.assemble.models.attributes import parties_share_module
 from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
-from hpc_fl.engine.assemble.training.graphs import GraphRun, GraphVerdict, decide_on_graphs
-from hpc_fl.engine.assemble.training.group_memory import GroupMemory
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
@@ -43,7 +41,6 @@ from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.cocoa import Cocoa
 from hpc_fl.training.executors.function import FunctionExecutor, LocalFunction
-from hpc_fl.training.executors.graphs import GraphExecutor, GraphPlan
 from hpc_fl.training.executors.hogwild import HogwildExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.objectives.losses import LOSSES
@@ -71,7 +68,6 @@ class ExecutorContext:
         accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
         attributes: The rules for what a party's steps set in the model's attributes, if they can set any.
         resumed: Whether the run has begun, perhaps in a release whose vmap executor took more models.
-        graphs: The plan of the executor ``graphs``, if that trains.
     """
 
     config: Config
@@ -87,7 +83,6 @@ class ExecutorContext:
     accepted: frozenset[str] = frozenset()
     attributes: AttributeRules | None = None
     resumed: bool = False
-    graphs: GraphPlan | None = None
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -104,9 +99,7 @@ def choose_executor(
     sizes: data.source.Int64Array,
     expected: int,
     split: bool,
-    memory: GroupMemory,
     own_callbacks: bool = False,
-    resumed: bool = False,
 ) -> auto.ExecutorChoice:
     """Resolve ``training.executor``. Every rank must call this.
 
@@ -121,9 +114,7 @@ def choose_executor(
         sizes: The number of samples of every party.
         expected: The expected number of parties in a round.
         split: Whether the model is split over devices or ranks.
-        memory: Tells how many parties fit on a GPU at once.
         own_callbacks: Whether the user has given this rank a callback.
-        resumed: Whether the run has begun.
 
     Returns:
         The executor's name, and the reason for it.
@@ -133,40 +124,27 @@ def choose_executor(
     """
     name = config.training.executor
     needs_loop = _needs_loop(config, sizes, split)
+    if name == "auto" and needs_loop is None and reads_batches(model, store):
+        needs_loop = "samples are read on demand" if store.on_demand else "the model takes its targets"
     if needs_loop is not None and name not in ("auto", _LOOP):
         raise ConfigError(f"training.executor: got {name!r}, but {needs_loop}. Use loop or auto.")
 
-    cohort = max(1, ceil_div(expected, transport.size))  # The parties of one rank.
-    verdict = GraphVerdict()
-    if needs_loop is None and name in ("auto", GraphExecutor.name):
-        run = GraphRun(config, model, store, work, sizes, cohort, memory, own_callbacks)
-        verdict = decide_on_graphs(run, transport, resumed=resumed)
-    cannot_capture = verdict.plan is None and name == GraphExecutor.name
-    if name == "auto" and needs_loop is None and reads_batches(model, store):
-        needs_loop = "samples are read on demand" if store.on_demand else "the model takes its targets"
-
-    if name != "auto":
-        choice = auto.ExecutorChoice(_LOOP if cannot_capture else name, "as configured", config.comm.threads)
-    elif needs_loop is not None and verdict.plan is not None:
-        choice = auto.ExecutorChoice(GraphExecutor.name, auto.BOUND_BY_PYTHON, config.comm.threads)
-    elif needs_loop is not None:
-        choice = auto.ExecutorChoice(_LOOP, needs_loop, config.comm.threads)
+    if needs_loop is not None or name != "auto":
+        reason = needs_loop if needs_loop is not None and name == "auto" else "as configured"
+        choice = auto.ExecutorChoice(_LOOP if name == "auto" else name, reason, config.comm.threads)
     else:
         choice = auto.measure_fastest_executor(
             model,
             store,
             work,
             transport,
-            cohort=cohort,
+            cohort=max(1, ceil_div(expected, transport.size)),  # The parties of one rank.
             rounds=config.rounds,
             sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
             progress=config.telemetry.progress,
             own_hooks=isinstance(config.strategy, Custom),
             own_callbacks=own_callbacks,
-            graphs=verdict.plan,
         )
-    if choice.name != VmapExecutor.name:
-        choice = replace(choice, remark=verdict.remark or choice.remark, graphs=verdict.plan)
     if choice.threads is not None:
         torch.set_num_threads(choice.threads)
     return choice
@@ -273,8 +251,6 @@ def _gradient_executor(
             if not context.resumed:
                 raise
             warnings.warn(recorded(f"the run resumes with the loop executor: {error}"), stacklevel=2)
-    if context.graphs is not None:
-        return GraphExecutor(model, store, work, buffers, context.graphs)
     if training.executor == HogwildExecutor.name:
         return HogwildExecutor(model, store, work, buffers)
 

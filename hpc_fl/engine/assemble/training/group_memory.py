@@ -1,4 +1,4 @@
-"""Decides how many parties vmap or CUDA graphs train at once on a GPU, for a run and for its memory plan."""
+"""Decides how many parties the vmap executor trains at once on a GPU, for a run and for its memory plan."""
 
 import logging
 import sys
@@ -23,9 +23,6 @@ _SHARE: Final = 0.25
 
 _MORE_ACTIVATIONS: Final = 0.7
 """The measured part by which tracing, vmap's reshaped copies and the masks enlarge a party's activations."""
-
-_WORKSPACES: Final = 128 << 20
-"""The bytes that cuBLAS and torch's allocator keep for each stream."""
 
 
 def sample_bytes(store: PartyStore) -> int:
@@ -67,17 +64,12 @@ class GroupMemory:
         fixed = fixed_group_size(self._elements)
         if buffers.device.type != "cuda":
             return fixed
-        at_least = min(fixed, self._fitting(_SHARE * self._total, step))
-        return max(at_least, self._fitting(_SHARE * (self._total - self._needed), step))
-
-    def lanes(self, step: int) -> int:
-        """Return how many lanes of CUDA graphs fit into the memory that is free now, which may be none."""
-        # A lane's graphs keep the memory of one step, and the steps that it does not replay take as much.
-        lane_bytes = self.party_bytes(step) + step + _WORKSPACES
-        free = free_bytes(self.buffers.device) / self._sharing_ranks
-        spare = max(0, free + self.data - self._needed)  # The samples are on the GPU already.
-        # A single lane may take twice the share.
-        return max(int(_SHARE * spare / lane_bytes), int(lane_bytes <= 2 * _SHARE * spare))
+        total = torch.cuda.get_device_properties(buffers.device).total_memory / self._sharing_ranks
+        # The parties' state grows with the rounds, and a run that is extended must keep its groups.
+        endless = replace(buffers, config=buffers.config.model_copy(update={"rounds": sys.maxsize}))
+        needed = self.data + endless.footprint().peak(list(tensor_sizes(buffers.built.module).values()), 0)
+        at_least = min(fixed, self._fitting(_SHARE * total, step))
+        return max(at_least, self._fitting(_SHARE * (total - needed), step))
 
     def size(self, step: int) -> int:
         """Return the planned size, or a smaller one with a warning if something else occupies the GPU."""
@@ -98,18 +90,6 @@ class GroupMemory:
         """Return the largest width that fits into ``nbytes`` and is never padded, at least 1."""
         most = int(min(MAX_PARTIES, nbytes / self.party_bytes(step)))
         return next((width for width in range(most, 1, -1) if padded_width(width) == width), 1)
-
-    @property
-    def _total(self) -> float:
-        return float(torch.cuda.get_device_properties(self.buffers.device).total_memory / self._sharing_ranks)
-
-    @property
-    def _needed(self) -> float:
-        """The peak bytes of the samples and of the run's other buffers."""
-        buffers = self.buffers
-        # The parties' state grows with the rounds, and a run that is extended must keep its groups.
-        endless = replace(buffers, config=buffers.config.model_copy(update={"rounds": sys.maxsize}))
-        return self.data + endless.footprint().peak(list(tensor_sizes(buffers.built.module).values()), 0)
 
     @property
     def _elements(self) -> int:

@@ -37,6 +37,4 @@ def test_the_factory_refuses_an_executor_that_cannot_run_dp_sgd():
         update={"training": config.training.model_copy(update={"executor": "vmap"})}
     )
     with pytest.raises(ConfigError, match="got 'vmap', but DP-SGD"):
-        choose_executor(
-            unchecked, None, None, None, solo(), sizes=[20, 20], expected=2, split=False, memory=None
-        )
+        choose_executor(unchecked, None, None, None, solo(), sizes=[20, 20], expected=2, split=False)
