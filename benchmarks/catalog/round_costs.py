@@ -64,7 +64,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "pfl": (None, "The environment of pfl-research (default: likewise)."),
     }),
     "gpu": Benchmark(
-        "Kernels, large jobs and simulations on one GPU, against hand-written code and pfl-research.",
+        "Kernels, large jobs and simulations on one GPU, against plain PyTorch.",
         12, "size=tiny models=gpt2 tasks=cifar,gossip rounds=3 steps=2 processes=1", {
         "case": ("kernels,jobs,simulate", "Cases to measure."),
         "size": ("full", "full needs a GPU with about 120 GB. tiny also runs on a CPU, to try the program."),
