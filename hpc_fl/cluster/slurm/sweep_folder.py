@@ -3,7 +3,7 @@
 import json
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,7 +20,7 @@ from hpc_fl.cluster.slurm.sweep import Sweep, SweepTask
 from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.data import DIVISION, Files, Npz, unset_division
 from hpc_fl.config.load import apply_overrides, dump_settings, parse_override, parse_yaml, yaml_text
-from hpc_fl.config.overrides import overridden
+from hpc_fl.config.overrides import is_bare_name, overridden
 from hpc_fl.config.scopes import leaves
 from hpc_fl.core.own_files import is_run_folder
 from hpc_fl.engine.resumed_config import changeable_on_resume, settings_for_job
@@ -102,15 +102,19 @@ class _StoredRun:
         those of ``config``, if the caller has them already.
         """
         values = values or _values(config)
-        unset = list(unset_division(config))
-        if "lr" not in config.training.optimizer.model_fields_set:
-            unset.append(_RATE)
-        defaults = [key for key in unset if key in self.default_keys]
+        defaults = [key for key in _left_to_default(config) if key in self.default_keys]
         # An argument of the user's function that is None differs from one that is left out.
         keys = [key for key in {**values, **self.values} if values.get(key, ...) != self.values.get(key, ...)]
         return [
             key for key in keys if not _is_under(key, defaults) and not self._has_chosen(key, values.get(key))
         ]
+
+    def accepted_values(self) -> list[tuple[str, Any]]:
+        """Return the keys with each value in which :meth:`differences` finds none."""
+        chosen = [
+            (key, value) for key, value in self._resolved_values.items() if self._has_chosen(key, value)
+        ]
+        return [*self.values.items(), *chosen]
 
     def _has_chosen(self, key: str, value: Any) -> bool:
         was_open = self.values.get(key) in (None, "auto")
@@ -121,6 +125,66 @@ class _StoredRun:
         if self.resolved is None or self.resolved.rounds < config.rounds or self.resolved.stop != config.stop:
             return False
         return RunDir(self.path).has_completed()
+
+
+class _RunIndex:
+    """A sweep's stored runs, indexed so that no task has to be compared with all of them."""
+
+    def __init__(self, runs: Sequence[_StoredRun], axes: Sequence[str]) -> None:
+        self._runs = runs
+        self._axes = axes
+        self._groups: dict[Hashable, dict[_StoredRun, set[_StoredRun]]] = {}
+        self._positions: dict[tuple[str, Hashable], set[int]] = {}
+        for position, run in enumerate(runs):
+            for key, value in run.accepted_values():
+                self._positions.setdefault((key, _fingerprint(value)), set()).add(position)
+
+    def must_match(self, key: str, value: Any) -> bool:
+        """Return whether only a run with this value can be the task's, because no resume changes it."""
+        return _is_under(key, self._axes) or not _may_change(key, value)
+
+    def candidates(self, config: Config, values: Mapping[str, Any]) -> list[_StoredRun]:
+        """Return runs among which are all that have the ``values`` of ``config`` which must match."""
+        defaults = _left_to_default(config)
+        matches = [
+            self._positions.get((key, _fingerprint(value)), set())
+            for key, value in values.items()
+            if self.must_match(key, value) and not _is_under(key, defaults)
+        ]
+        smallest, *others = sorted(matches, key=len)
+        return [self._runs[position] for position in sorted(smallest.intersection(*others))]
+
+    def alike_under(self, settings: Sequence[str]) -> dict[_StoredRun, set[_StoredRun]]:
+        """Return the groups of runs that a task's ``settings`` make equal, each under its first run."""
+        parsed = list(map(parse_override, settings))
+        # Of the values, only a component's name affects the groups, because it may drop other keys.
+        names = tuple(
+            (key, repr(value)) for key, value in parsed if is_bare_name(key, value) or key.endswith(".name")
+        )
+        if names not in self._groups:
+            by_tree: dict[str, list[_StoredRun]] = {}
+            for run in self._runs:
+                tree, _ = overridden(run.tree, parsed, validate=lambda _: None)
+                by_tree.setdefault(repr(tree), []).append(run)
+            self._groups[names] = {alike[0]: set(alike) for alike in by_tree.values()}
+        return self._groups[names]
+
+
+def _fingerprint(value: Any) -> Hashable:
+    """Return a hashable summary that equal values share. A mapping's keys are left out."""
+    if isinstance(value, dict):
+        return frozenset(map(_fingerprint, value.values()))
+    if isinstance(value, list | tuple | set):
+        return frozenset(map(_fingerprint, value))
+    return value if isinstance(value, int | float) else str(value)
+
+
+def _left_to_default(config: Config) -> list[str]:
+    """Return the unset keys whose default has changed between releases."""
+    keys = list(unset_division(config))
+    if "lr" not in config.training.optimizer.model_fields_set:
+        keys.append(_RATE)
+    return keys
 
 
 class _Wanted(NamedTuple):
@@ -166,10 +230,11 @@ def plan_sweep(
         )
 
     axes = [] if sweep is None else [setting.partition("=")[0] for setting in sweep.tasks[0].settings]
+    index = _RunIndex(stored, axes)
     if sweep is None:
         wanted = [_Wanted(apply_overrides(run.tree, overrides), stored=run) for run in stored]
-    elif resume and file is None and not _repeats_command(sweep, overrides, stored):
-        wanted = [run for task in sweep.tasks for run in _from_stored(task, overrides, stored)]
+    elif resume and file is None and not _repeats_command(sweep, overrides, index):
+        wanted = [run for task in sweep.tasks for run in _from_stored(task, overrides, index)]
     else:
         wanted = [
             _Wanted(load_config(file, [*overrides, *task.settings]), task.label) for task in sweep.tasks
@@ -180,7 +245,7 @@ def plan_sweep(
     runs: dict[str, SweepRun] = {}
     new_settings = set()
     for config, label, known in wanted:
-        if run := known or _find(config, stored, axes, resume=resume):
+        if run := known or _find(config, index, resume=resume):
             runs.setdefault(run.path.name, _continued(run, config, writers.get(run.path.name)))
         elif (settings := dump_settings(config)) not in new_settings:  # Two spellings give one run.
             new_settings.add(settings)
@@ -245,32 +310,33 @@ def _may_change(key: str, value: Any) -> bool:
     return changeable_on_resume(key)
 
 
-def _repeats_command(sweep: Sweep, overrides: Sequence[str], stored: Sequence[_StoredRun]) -> bool:
+def _repeats_command(sweep: Sweep, overrides: Sequence[str], index: _RunIndex) -> bool:
     """Return whether the command line alone gives the settings of a stored run, as a repeated one does."""
     with suppress(ConfigError):  # The overrides may be valid only on top of the stored settings.
         for task in sweep.tasks:
             config = load_config(None, [*overrides, *task.settings])
             values = _values(config)
-            if any(not run.differences(config, values) for run in stored):
+            if any(not run.differences(config, values) for run in index.candidates(config, values)):
                 return True
     return False
 
 
-def _from_stored(task: SweepTask, overrides: Sequence[str], stored: Sequence[_StoredRun]) -> list[_Wanted]:
+def _from_stored(task: SweepTask, overrides: Sequence[str], index: _RunIndex) -> list[_Wanted]:
     """Return the stored runs that have the task's values, or a new run with the settings that all share."""
     matching = []
     derived = {}
     errors = []
-    for alike in _alike_under(task.settings, stored):
+    for first, alike in index.alike_under(task.settings).items():
         try:
-            config = apply_overrides(alike[0].tree, [*overrides, *task.settings])
-            of_task = apply_overrides(alike[0].tree, task.settings)
+            config = apply_overrides(first.tree, [*overrides, *task.settings])
+            of_task = apply_overrides(first.tree, task.settings)
         except ConfigError as error:  # The task's values may suit only some of the runs.
             errors.append(error)
             continue
         derived[dump_settings(config)] = config
         values = _values(of_task)
-        if any(not run.differences(of_task, values) for run in alike):
+        candidates = alike.intersection(index.candidates(of_task, values))
+        if any(not run.differences(of_task, values) for run in candidates):
             matching.append(_Wanted(config, task.label))
     if not derived:
         raise errors[0]
@@ -282,26 +348,14 @@ def _from_stored(task: SweepTask, overrides: Sequence[str], stored: Sequence[_St
     return matching or [_Wanted(config, task.label) for config in derived.values()]
 
 
-def _alike_under(settings: Sequence[str], stored: Sequence[_StoredRun]) -> list[list[_StoredRun]]:
-    """Group the runs that ``settings`` make equal, so that a large sweep validates each group only once."""
-    parsed = list(map(parse_override, settings))
-    groups: dict[str, list[_StoredRun]] = {}
-    for run in stored:
-        tree, _ = overridden(run.tree, parsed, validate=lambda _: None)
-        groups.setdefault(repr(tree), []).append(run)
-    return list(groups.values())
-
-
-def _find(
-    config: Config, stored: Sequence[_StoredRun], axes: Sequence[str], *, resume: bool
-) -> _StoredRun | None:
+def _find(config: Config, index: _RunIndex, *, resume: bool) -> _StoredRun | None:
     """Return the stored run with these settings or, under ``resume``, the only one that can take them."""
     values = _values(config)
     equal = []
     similar = []
-    for run in stored:
+    for run in index.candidates(config, values):
         keys = run.differences(config, values)
-        if any(_is_under(key, axes) or not _may_change(key, values.get(key)) for key in keys):
+        if any(index.must_match(key, values.get(key)) for key in keys):
             continue
         if changes := [key for key in keys if not _is_under(key, _BOOKKEEPING)]:
             similar.append((run, changes[0]))
