@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Container
 from contextlib import nullcontext
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -48,37 +48,38 @@ Target = Annotated[
 
 
 class WithScriptArguments(TyperCommand):
-    """A command that leaves a script its arguments: the words after it that are not the command's options."""
+    """A command that leaves the words after a script to the script, as sbatch and torchrun do."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        from hpc_fl.cluster.slurm.script import has_option, job_options_of
-
-        takes_value = {"--help": False}
-        for option in self.params:
+        takes_value: dict[str, bool] = {}
+        for option in self.get_params(ctx):
             if hasattr(option, "is_flag"):
                 takes_value |= dict.fromkeys(option.opts, not option.is_flag)
         own: list[str] = []
-        script: list[str] = []
         words = iter(args)
         for word in words:
-            name, sign, _ = word.partition("=")
             if word == "--":
-                (script or own).extend(words if script else [word, *words])
-            elif name in takes_value:
-                is_shared = script and Path(script[0]).is_file() and has_option(script[0], name)
-                if is_shared and name not in job_options_of(script[0]):
-                    raise ConfigError(
-                        f"{name}: is an option of both submit and {script[0]}; put it before the script for "
-                        "submit, or after -- for the script"
-                    )
-                own.append(word)
-                if takes_value[name] and not sign:
-                    own += islice(words, 1)
-            elif script or is_script(word):
-                script.append(word)
-            else:
-                own.append(word)
-        return super().parse_args(ctx, [*own, "--", *script] if script else own)
+                break
+            if not word.startswith("-") and is_script(word):
+                arguments = list(takewhile(lambda argument: argument != "--", words))
+                _require_none_of(takes_value, word, arguments)
+                return super().parse_args(ctx, [*own, "--", word, *arguments, *words])
+            own.append(word)
+            if takes_value.get(word):
+                own += islice(words, 1)
+        return super().parse_args(ctx, args)
+
+
+def _require_none_of(options: Container[str], script: str, arguments: list[str]) -> None:
+    """Raise ConfigError if a script's argument could be meant as one of these options."""
+    for argument in arguments:
+        # A value may be attached, as in --nodes=8 and -N8.
+        name = argument.partition("=")[0] if argument.startswith("--") else argument[:2]
+        if name in options:
+            raise ConfigError(
+                f"{name}: is an option of submit, but the words after {script} belong to the script; put it "
+                "before the script for submit, or after -- for the script"
+            )
 
 
 @app.command(
@@ -123,7 +124,7 @@ def submit(
     Writes the batch script into the run's folder, checks it and submits it. Put the defaults for all your
     jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
 
-    A script gets the words after it, except the options of submit. It gets all words after --.
+    A script gets the words after it. Those that are also options of submit must follow --.
     """
     from hpc_fl.cli import submitted
     from hpc_fl.cluster.slurm.allocation import resolve_request
@@ -149,18 +150,27 @@ def submit(
 
         # ``request`` holds the resources to ask Slurm for, and ``site`` the defaults of this cluster.
         given = [*map(_option, option or []), *sbatch_options.items()]
-        kept = _lasting(earlier.options, dict(given))
+        kept = {
+            key: value for key, value in earlier.options.items() if value is False or key not in OF_ONE_START
+        }
         request, site = resolve_request(read_cluster_defaults(), given, kept)
+        if earlier.options:
+            _check_continuation(earlier.options, {key for key, value in given if value is not None}, site)
+        is_script_job = not doctor and (has_script or earlier.work.kind == "script")
+        if site.sbatch.get("array") and not is_script_job:
+            raise ConfigError(
+                "--sbatch array: is only for a script; for a sweep, write --array 'seed=0..4' instead"
+            )
 
         job: Submitted | None
         if doctor:
             job = submitted.doctor_job(run_dir)
-        elif has_script or earlier.work.kind == "script":
+        elif is_script_job:
             reject(training_options | {"--scaling": scaling}, "needs a configuration; remove it for a script")
-            job = submitted.script_job(words, run_dir, earlier.work, resume=resume)
+            job = submitted.script_job(words, run_dir, earlier.work, site, resume=resume)
         elif scaling or earlier.work.kind == "scaling":
             reject(training_options, "the scaling sweep chooses its runs itself; remove this")
-            job = submitted.scaling_job(words, run_dir, earlier.work, resume=resume)
+            job = submitted.scaling_job(words, run_dir, earlier.work, site, resume=resume)
         else:
             job = submitted.training_job(
                 words,
@@ -202,7 +212,8 @@ def _submit(
         batch.warn_if_unschedulable(script)
         return
     description = f"{len(work.tasks)} runs, each with {request}" if work.tasks else f"{request}"
-    job_id = batch.submit_job(submission, script, job.settings)
+    # A script's arguments may be secrets.
+    job_id = batch.submit_job(submission, script, job.settings, job.indices, private=work.kind == "script")
     remember(submission, RUNS)
     _announce(job_id, description, submission.folder)
 
@@ -221,18 +232,35 @@ def _announce(number: str, description: str, folder: Path) -> None:
         typer.echo(f"  hpc-fl {arguments:<16} {meaning}")
 
 
-def _lasting(stored: Options, given: Container[str]) -> Options:
-    """Return the options that a resumed job keeps, and name those that it does not."""
-    for key in OF_ONE_START:
-        if key in stored and key not in given:
-            typer.echo(f"hpc-fl submit: --sbatch {key} applied only to the earlier job's start", err=True)
-    return {key: value for key, value in stored.items() if key not in OF_ONE_START}
+def _check_continuation(stored: Options, given: Container[str], site: ClusterDefaults) -> None:
+    """Name what a job does not take from the ``stored`` one, and require that its working folder exists."""
+    from hpc_fl.cluster.slurm.script import working_folder
+
+    notices = [
+        f"--sbatch {key} applied only to the earlier job's start"
+        for key in OF_ONE_START
+        if stored.get(key) and key not in site.sbatch
+    ]
+    for key, value in site.sbatch.items():
+        if value is not False and key not in stored and key not in given:
+            notices.append(f"slurm.yaml adds {key}, which the earlier job lacked; --sbatch {key}= removes it")
+
+    workdir = working_folder(site)
+    if "chdir" not in given:
+        if not workdir.is_dir():  # Slurm would start the job in /tmp.
+            raise ConfigError(f"the job's working folder {workdir} is gone; give one with --sbatch chdir=DIR")
+        if not stored.get("chdir") or not workdir.samefile("."):
+            notices.append(f"the job's working folder is {workdir}; --sbatch chdir=DIR changes it")
+    for notice in notices:
+        typer.echo(f"hpc-fl submit: {notice}", err=True)
 
 
 def _option(text: str) -> tuple[str, str | bool]:
     """Parse a value of ``--sbatch``. "mem=64G" has the value "64G", "exclusive" True, and "mem=" False."""
+    from hpc_fl.cluster.slurm.option_names import full_name
+
     key, sign, value = text.partition("=")
-    return key.lstrip("-"), (value or False) if sign else True
+    return full_name(key), (value or False) if sign else True
 
 
 def _short(path: Path) -> Path:
@@ -300,6 +328,7 @@ def cancel(
 
 def _cancel(job: BatchJob, *, now: bool) -> None:
     from hpc_fl.cluster.slurm.commands import cancel_job
+    from hpc_fl.cluster.slurm.script import SETTINGS
     from hpc_fl.cluster.slurm.status import is_training
     from hpc_fl.cluster.slurm.submission import Submission
     from hpc_fl.engine.rundir import RunDir
@@ -310,8 +339,11 @@ def _cancel(job: BatchJob, *, now: bool) -> None:
 
     # A job of hpc-fl submit has a known script. Of the user's own sbatch job, only the runs are known.
     if isinstance(job, Submission) and job.tasks_of(job.job):  # A later job may replace the sweep's script.
-        folder = job.folder if job.task is None else runs.get(job.number, job.folder)
-        typer.echo(f"to resume later: hpc-fl submit --run-dir {shlex.quote(str(_short(folder)))} --resume")
+        name = job.tasks_of(job.job).get(job.task or "", "")
+        words = ["--run-dir", str(_short(job.folder / name)), "--resume"]
+        if name == job.task and not (job.folder / name / SETTINGS).exists():  # a task of a script's array
+            words = ["--run-dir", str(_short(job.folder)), "--resume", "--sbatch", f"array={name}"]
+        typer.echo(f"to resume later: hpc-fl submit {shlex.join(words)}")
         return
     if isinstance(job, Submission):
         typer.echo(f"to resume later: sbatch {shlex.quote(str(_short(job.script)))}")

@@ -65,6 +65,22 @@ def local(model, batches, context):
         parameter.data.mul_(0.9).add_(0.01 * (context.round + context.party))
 """
 """A local function whose fourth round lasts until there is a file "hurry"."""
+WORKERS = """\
+import time
+from pathlib import Path
+from torch.utils.data import DataLoader
+
+def collate(rounds):
+    Path(f"loading-{rounds[0]}").touch()
+    while not Path(f"stopped-{rounds[0]}").exists():
+        time.sleep(0.1)
+    return rounds
+
+def local(model, batches, context):
+    list(DataLoader([context.round], num_workers=1, collate_fn=collate))
+    next(model.parameters()).data.add_(0.01)
+"""
+"""A local function whose DataLoader's worker takes until there is a file "stopped-ROUND"."""
 LOOPBACK_STORE = """\
 import os, socket
 import torch.distributed.run
@@ -295,6 +311,25 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     job.assert_no_crash_report()
 
 
+def test_a_dataloaders_workers_outlive_the_warning_and_a_cancellation(desk: Desk) -> None:
+    (desk.folder / "workers.py").write_text(WORKERS)
+    fresh_ranks = "--export=ALL,HPC_FL_FORK_SERVER="  # A fork's children would not belong to the job.
+    words = [*QUICK, "training.local=workers:local", "rounds=5", "--ntasks-per-node=1", fresh_ranks]
+    job = desk.template("train.sbatch", *words)
+    stops = (
+        lambda: desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number),
+        lambda: desk.hpc_fl("cancel", job.number),
+    )
+    for round_, stop in enumerate(stops):
+        job.until((desk.folder / f"loading-{round_}").exists, "no worker has started")
+        stop()
+        job.until(lambda n=round_: job.output.count("asking the ranks to stop") > n, "no stop")
+        time.sleep(1)  # Nothing shows when a blocked signal has arrived.
+        (desk.folder / f"stopped-{round_}").touch()
+        job.until((job.run / "checkpoints" / f"round-{round_ + 1:08d}").is_dir, "no checkpoint")
+    assert job.ended() == ("FAILED", f"{EXIT_RESUME}:0"), job.output
+
+
 def test_the_tutorials_job_requeues_itself_and_then_trains_further(desk: Desk) -> None:
     tutorial.save_files(desk.folder, combined=True)
     submit, logs, extend = tutorial.commands("A Slurm job that resumes")
@@ -507,6 +542,21 @@ def test_a_submitted_script_without_options_resumes_after_a_requeue(desk: Desk) 
     assert f"{ROUNDS} of {ROUNDS}" in desk.hpc_fl("status", job.number).stdout
 
 
+def test_a_scripts_array_runs_in_its_working_folder_with_its_options_as_given(desk: Desk) -> None:
+    work = desk.folder / "my work"
+    work.mkdir()
+    (work / "mine.py").write_text('echo "$SLURM_ARRAY_TASK_ID" >"$HPC_FL_JOB_NOTES.task"\n')
+    desk.set_defaults(launcher="env", python="bash")
+    comment = "a\\b'c\"#d"
+    job = desk.submit(
+        "--sbatch=arr=2-4:2", "--sbatch=chdir=my work", f"--sbatch=comment={comment}", "mine.py"
+    )
+    for task in "24":
+        record = job.cluster.wait(f"{job.number}_{task}", "COMPLETED", "FAILED", within=LIMIT)
+        assert record["Comment"] == comment
+        assert (job.run / task / ".job.task").read_text() == f"{task}\n"
+
+
 def test_a_job_that_an_arrays_task_submits_with_sbatch_has_its_own_id(desk: Desk) -> None:
     (desk.folder / "job.sh").write_text(
         '#!/bin/bash\nsource hpc_fl/cluster/slurm/requeue.sh\necho "$job_id $SLURM_JOB_ID" >ids\n'
@@ -663,16 +713,19 @@ SHOW_GPUS = (
 )
 
 
-@pytest.mark.parametrize("launcher", ["submit", "run", "run --elastic"])
+@pytest.mark.parametrize("launcher", ["submit", "submit ntasks-per-gpu", "run", "run --elastic"])
 def test_one_gpu_per_task_leaves_each_rank_a_gpu_of_its_own(desk: Desk, launcher: str) -> None:
     """A rank takes the GPU with its number on the node, so it must see all of them."""
     shape = "--nodes=2", "--ntasks-per-node=2"
-    if launcher == "submit":
+    if launcher.startswith("submit"):
         (desk.folder / "sh").symlink_to("/bin/sh")  # The job looks for mpirun beside its Python.
         (desk.folder / "mpirun").write_text(f'#!/bin/sh\nexec {shlex.quote(str(find_mpirun()))} "$@"\n')
         (desk.folder / "mpirun").chmod(0o755)
         desk.set_defaults(python=shlex.join([str(desk.folder / "sh"), "-c", SHOW_GPUS]))
-        job = desk.submit(*shape, "--sbatch=gpus-per-task=1", "--doctor")
+        options = [*shape, "--sbatch=gpus-per-task=1"]
+        if launcher != "submit":
+            options = ["--nodes=2", "--gpus-per-node=2", "--sbatch=ntasks-per-gpu=1"]
+        job = desk.submit(*options, "--doctor")
     else:
         command = shlex.join([sys.executable, "-m", "hpc_fl", *launcher.split(), "sh", "-c", SHOW_GPUS])
         job = desk.sbatch(*shape, "--gpus-per-task=1", f"--wrap={command}")

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +11,8 @@ from typing import Any, Final
 
 from hpc_fl.cluster.slurm.commands import NodeGroup, parse_time_limit
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
-from hpc_fl.errors import ConfigError
+from hpc_fl.cluster.slurm.option_names import NEED_VALUE, full_name, meanings
+from hpc_fl.errors import ConfigError, few
 
 Options = Mapping[str, bool | int | str]
 """Long options of sbatch. True stands for an option without a value, and False switches one off."""
@@ -20,6 +22,10 @@ _ALTERNATIVES: Final = (
     _GPU_OPTIONS,
     {"mem", "mem-per-cpu", "mem-per-gpu"},
     {"cpus-per-task", "cpus-per-gpu"},
+    {"ntasks-per-gpu", "ntasks-per-node"},
+    {"ntasks-per-gpu", "gpus-per-task"},
+    {"ntasks-per-gpu", "gpus-per-socket"},
+    {"ntasks-per-gpu", "tres-per-task"},
     {"exclusive", "oversubscribe"},
     {"requeue", "no-requeue"},
     {"core-spec", "thread-spec"},
@@ -113,37 +119,97 @@ def resolve_request(
         kept: The options of the job that is resumed. They override the defaults, and yield to ``given``.
 
     Returns:
-        The request, and a copy of `site` whose `sbatch` holds the remaining options.
+        The request, and a copy of `site` whose `sbatch` holds the remaining options by their full names.
+        Those that were removed or replaced are False.
 
     Raises:
-        ConfigError: If ``ntasks`` is given, or a count is not a whole number.
+        ConfigError: If ``ntasks`` is given, a value is missing, or a count is not a whole number.
     """
-    options = _overridden({"partition": site.partition or False, **site.sbatch}, kept or {})
-    options = _overridden(options, {key: value for key, value in given if value is not None})
-    if "ntasks" in options:
+    defaults: dict[str, bool | int | str] = {"ntasks-per-node": 1, "cpus-per-task": 1}
+    if site.partition:
+        defaults["partition"] = site.partition
+    of_site = _by_full_name(site.sbatch.items())
+    options = _overridden(defaults, of_site)
+    options = _overridden(options, kept or {})
+    options = _overridden(options, _by_full_name(given))
+    options |= {key: False for key in defaults | of_site if key not in options}
+    if options.get("ntasks"):
         raise ConfigError("ntasks: ranks are requested per node; give nodes and ntasks-per-node instead")
-    # A type of GPU, as in a100:4, goes to sbatch as it is.
-    typed_gpus = {key: options.pop(key) for key in ["gpus-per-node"] if ":" in str(options.get(key))}
+    if str(options.get("gpus-per-node")) == "0":  # A cluster without GPUs would reject the option.
+        options["gpus-per-node"] = False
 
     resources: dict[str, Any] = {}
     for field in fields(AllocationRequest):
         key = field.name.replace("_", "-")
-        value = options.pop(key, False)
-        if value is False:  # The option is absent, or switched off.
+        # A type of GPU, as in a100:4, goes to sbatch as it is.
+        if options.get(key, False) is False or (key == "gpus-per-node" and ":" in str(options[key])):
             continue
+        value = options.pop(key)
         if isinstance(field.default, int) and not str(value).isdecimal():
             with_type = ", or a type and a number as in a100:4" if key == "gpus-per-node" else ""
             raise ConfigError(f"{key}: got {value!r}, expected a whole number{with_type}")
         resources[field.name] = int(value) if isinstance(field.default, int) else str(value)
-    return AllocationRequest(**resources), site.model_copy(update={"sbatch": options | typed_gpus})
+    request = AllocationRequest(**resources)
+    site = site.model_copy(update={"sbatch": options})
+    if options.get("ntasks-per-gpu"):
+        request = replace(request, ntasks_per_node=_tasks_for_gpus(request, site))
+    return request, site
+
+
+def _by_full_name(options: Iterable[tuple[str, bool | int | str | None]]) -> dict[str, bool | int | str]:
+    """Return the options that are not None, so that two spellings of one option override each other."""
+    named = {full_name(key): value for key, value in options if value is not None}
+    for key, value in named.items():
+        if value is True and key in NEED_VALUE:  # sbatch would take the next option for the value.
+            raise ConfigError(f"--sbatch {key}: needs a value; write {key}=VALUE, or {key}= to remove it")
+        if value is False and len(names := meanings(key)) > 1:  # sbatch would never see this spelling.
+            raise ConfigError(f"--sbatch {key}=: could mean {few(names)}; write the option's full name")
+    return named
+
+
+def _tasks_for_gpus(request: AllocationRequest, site: ClusterDefaults) -> int:
+    """Return the tasks that ``--ntasks-per-gpu`` puts on each node."""
+    per_gpu = str(site.sbatch["ntasks-per-gpu"])
+    if not per_gpu.isdecimal():
+        raise ConfigError(f"ntasks-per-gpu: got {per_gpu!r}, expected a whole number")
+    if site.sbatch.get("ntasks-per-node") is not False:
+        raise ConfigError("ntasks-per-gpu: Slurm does not take it with ntasks-per-node; remove one of them")
+    if (gpus := gpu_count(site.sbatch.get("gpus"))) % max(1, request.nodes):
+        raise ConfigError(
+            f"ntasks-per-gpu: {gpus} GPUs give {request.nodes} nodes unequal numbers of ranks; ask for the "
+            "GPUs with --gpus-per-node"
+        )
+    # If no option asks for GPUs, Slurm starts a task on each node and derives the GPUs from that.
+    return int(per_gpu) * gpus_per_node(request, site) or 1
+
+
+def gpus_per_node(request: AllocationRequest, site: ClusterDefaults) -> int:
+    """Return the GPUs that the job asks for on each node, in any of sbatch's spellings."""
+    resources = filter(_is_gpu, str(site.sbatch.get("gres")).split(","))
+    # An entry without a number, such as gpu or gpu:a100, asks for one.
+    counted = (entry if re.search(r":\d+$", entry) else f"{entry}:1" for entry in resources)
+    return (
+        request.gpus_per_node
+        or gpu_count(site.sbatch.get("gpus-per-node"))
+        or sum(map(gpu_count, counted))
+        or gpu_count(site.sbatch.get("gpus")) // max(1, request.nodes)
+    )
+
+
+def gpu_count(value: object) -> int:
+    """Return the GPUs in a value such as 4, "a100:4" or "a100:2,v100:2", or 0 if it has no number."""
+    numbers = (entry.rpartition(":")[2] for entry in str(value).split(","))
+    return sum(int(number) for number in numbers if number.isdecimal())
 
 
 def _overridden(earlier: Options, later: Options) -> dict[str, bool | int | str]:
     """Merge options. A later one also replaces the earlier ones that are alternatives to it."""
     asked = {key for key, value in later.items() if value is not False}
     if any(map(_is_gpu, str(later.get("gres")).split(","))):
-        asked |= _GPU_OPTIONS
+        asked.add("gpus-per-node")
     replaced = {key for group in _ALTERNATIVES if group & asked for key in group}
+    if re.search(r"\bcpu[=:]", str(later.get("tres-per-task"))):
+        replaced.add("cpus-per-task")
     options = {key: value for key, value in earlier.items() if key not in replaced}
     if asked & _GPU_OPTIONS and (resources := options.get("gres")):
         options["gres"] = ",".join(name for name in str(resources).split(",") if not _is_gpu(name)) or False

@@ -25,7 +25,7 @@ _FINAL_STATES: Final = frozenset(
 _SIGNALLABLE_STATES: Final = ("RUNNING", "SIGNALING", "RESIZING")
 _SUSPENDED_STATES: Final = ("SUSPENDED", "STOPPED")
 _NO_LIMIT: Final = ("INFINITE", "UNLIMITED", "-1")
-_OF_THIS_JOB: Final = ("SLURM_ARRAY_", "SLURM_RESTART_COUNT", "SLURM_MEM_PER_")
+_OF_THIS_JOB: Final = ("SLURM_ARRAY_", "SLURM_RESTART_COUNT", "SLURM_MEM_PER_", "SLURM_NTASKS_PER_")
 """Variables that Slurm sets only for some jobs, so that a job would keep those of the job that submits it."""
 _MESSAGE_PREFIX: Final = re.compile(r"^\w+: (error: |fatal: )?")
 

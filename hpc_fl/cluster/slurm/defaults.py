@@ -5,16 +5,21 @@ from pathlib import Path
 from string import Template
 from typing import Any, Final
 
+import yaml
 from pydantic import Field
 
-from hpc_fl.config.load import make_section, read_yaml
+from hpc_fl.cluster.slurm.option_names import NEED_VALUE, full_name
+from hpc_fl.config.load import make_section, parse_yaml, yaml_text
 from hpc_fl.config.section import Section
+from hpc_fl.config.yaml_limits import bounded_events
+from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.core.filesystem import user_folder
 from hpc_fl.errors import ConfigError
 
 _SHELL: Final = ("prolog", "launcher", "python")
 """Keys whose values are bash. Their variables are expanded when the job runs."""
 _LISTS: Final = {"modules", "prolog"}
+_OWN_OPTIONS: Final = {"partition", "account", "qos"}
 
 
 class ClusterDefaults(Section):
@@ -46,30 +51,55 @@ class ClusterDefaults(Section):
 def read_cluster_defaults(path: Path | None = None) -> ClusterDefaults:
     """Read the cluster's defaults from ``slurm.yaml``. A missing file gives empty defaults.
 
-    ``$NAME`` is expanded from the current environment, except in the bash values. Raises ConfigError, naming
-    the file and the key, for an invalid value.
+    Values keep the text in which they were written, and ``false`` or ``null`` omits an option. ``$NAME`` is
+    expanded from the current environment, except in the bash values. Raises ConfigError, naming the file and
+    the key, for an invalid value.
     """
     home = user_folder("XDG_CONFIG_HOME", ".config")
     path = path or (home and home / "hpc_fl" / "slurm.yaml")
     if path is None or not path.exists():
         return ClusterDefaults()
     try:
-        tree = {
-            key: value if key in _SHELL else _expand_variables(key, value)
-            for key, value in read_yaml(path).items()
-        }
+        text = yaml_text(path)
+        typed = parse_yaml(text, path)
+        tree = _as_written(text) if typed else {}
+        for key in tree.keys() & typed.keys():
+            if key in _OWN_OPTIONS:
+                tree[key] = _option_value(key, typed[key], tree[key]) or None
+            elif key == "sbatch" and isinstance(tree[key], dict):
+                options = tree[key].items()
+                tree[key] = {name: _option_value(name, typed[key].get(name), word) for name, word in options}
+            elif typed[key] is None:
+                tree[key] = None
+        tree = {key: value if key in _SHELL else _expand_variables(key, value) for key, value in tree.items()}
         for key in _LISTS & tree.keys():
             if not isinstance(tree[key], list):
                 raise ConfigError(f"{key}: got {tree[key]!r}, expected a list: [{tree[key] or ''}]")
-        defaults = make_section(ClusterDefaults, tree)
-        if isinstance(time := defaults.sbatch.get("time"), int):  # YAML reads an unquoted 8:00:00 as seconds
-            raise ConfigError(f'sbatch.time: got {time}, expected a text in quotes: "8:00:00", "30"')
-        return defaults
+        return make_section(ClusterDefaults, tree)
     except ConfigError as error:
         lines = str(error).splitlines()
         raise ConfigError(
             "\n".join(line if str(path) in line else f"{path}: {line}" for line in lines)
         ) from error
+
+
+def _as_written(text: str) -> Any:
+    """Parse YAML with every scalar as its text. YAML would read 8:00:00 as 28800, and 010 as 8."""
+    events = bounded_events(text)
+    for event in events:
+        if isinstance(event, yaml.ScalarEvent) and event.value != "<<":  # That key merges mappings.
+            event.implicit = (False, True)  # The scalar is written in quotes.
+    return read_value(yaml.emit(events))
+
+
+def _option_value(option: str, typed: Any, written: Any) -> Any:
+    """Return False to omit an option, True for one without a value, and otherwise the ``written`` value."""
+    if not isinstance(typed, bool):
+        return False if typed is None else written
+    name = full_name(option)
+    # Slurm has such values itself: --kill-on-invalid-dep=no and --no-kill=off.
+    is_value = written.lower() != "false" and (name in NEED_VALUE or (name, written) == ("no-kill", "off"))
+    return written if is_value else typed
 
 
 def _expand_variables(key: str, value: Any) -> Any:

@@ -1,6 +1,6 @@
 """The warning that a job reserves GPUs which its ranks will not use."""
 
-from hpc_fl.cluster.slurm.allocation import AllocationRequest
+from hpc_fl.cluster.slurm.allocation import AllocationRequest, gpu_count, gpus_per_node
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
 from hpc_fl.config import Config
 from hpc_fl.core.arithmetic import ceil_div
@@ -10,8 +10,8 @@ def idle_gpu_warning(
     config: Config, request: AllocationRequest, site: ClusterDefaults, spares: int = 0
 ) -> str | None:
     """Return a warning with the flags that use all GPUs of a node, or None if none is known to idle."""
-    per_task = _count(site.sbatch.get("gpus-per-task"))
-    reserved = per_task * request.ntasks_per_node or _reserved_per_node(request, site)
+    per_task = gpu_count(site.sbatch.get("gpus-per-task"))
+    reserved = per_task * request.ntasks_per_node or gpus_per_node(request, site)
     per_rank = _gpus_per_rank(config)
     numbered = [name for name in config.parallel.devices or () if ":" in name]
 
@@ -43,6 +43,8 @@ def idle_gpu_warning(
     # Keep the node's cores, but give each GPU at least one.
     cores = max(per_rank, request.ntasks_per_node * request.cpus_per_task // tasks)
     flags = [f"--ntasks-per-node {tasks}", f"--cpus-per-task {cores}"]
+    if site.sbatch.get("ntasks-per-gpu"):
+        flags.append("--sbatch ntasks-per-gpu=")
     if per_task:
         gpu_type, colon, _ = str(site.sbatch["gpus-per-task"]).rpartition(":")
         flags.append(f"--sbatch gpus-per-task={gpu_type}{colon}{per_rank}")
@@ -58,20 +60,3 @@ def _gpus_per_rank(config: Config) -> int:
         return sum(name != "cpu" for name in parallel.devices)
     stages = ceil_div(parallel.total, parallel.party_ranks)  # The stages of one rank.
     return stages * parallel.shards
-
-
-def _reserved_per_node(request: AllocationRequest, site: ClusterDefaults) -> int:
-    """Return the GPUs that the job asks for on each node, in any of sbatch's spellings."""
-    resources = str(site.sbatch.get("gres", "")).split(",")
-    return (
-        request.gpus_per_node
-        or _count(site.sbatch.get("gpus-per-node"))
-        or sum(_count(resource) for resource in resources if resource.startswith("gpu:"))
-        or _count(site.sbatch.get("gpus")) // max(1, request.nodes)
-    )
-
-
-def _count(value: object) -> int:
-    """Return the number at the end of a value such as 4 or "a100:4", or 0 if there is none."""
-    number = str(value).rpartition(":")[2]
-    return int(number) if number.isdecimal() else 0

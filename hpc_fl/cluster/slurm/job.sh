@@ -73,6 +73,11 @@ if [[ "${launcher[0]##*/}" == mpi* && -v SLURM_GPUS_PER_TASK && -v SLURM_GPUS_ON
     unset SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_TRES_BIND
     export SLURM_GPUS_PER_NODE="$SLURM_GPUS_ON_NODE" SLURM_GPU_BIND=none
 fi
+if [[ "${launcher[0]##*/}" != srun && -v SLURM_NTASKS_PER_GPU ]]; then
+    # srun refuses to start mpirun's daemons under this variable, and would bind each elastic worker to the first GPU.
+    unset SLURM_NTASKS_PER_GPU SLURM_NTASKS_PER_TRES SLURM_TRES_BIND
+    export SLURM_GPU_BIND=none
+fi
 for program in "${python[0]}" "${launcher[0]}"; do
     command -v -- "$program" >/dev/null || {
         say "no $program on $(hostname): activate an environment that all nodes see, then submit again" >&2

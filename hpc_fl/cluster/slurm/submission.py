@@ -132,7 +132,7 @@ class Submission:
         if (self.folder / SETTINGS).exists() or not (tasks := self.tasks_of(self.job)):
             return {self.number: latest_run(self.folder)}
         return {
-            f"{self.job}_{task}": self.folder / name
+            f"{self.job}_{task}": latest_run(self.folder / name)
             for task, name in tasks.items()
             if self.task in (None, task)
         }
@@ -229,6 +229,10 @@ def _script_of(run: Path, known: Sequence[Submission], jobs: Mapping[str, slurm.
     for submission in reversed(known):
         if run.resolve() in noted_runs(submission.folder):
             return submission.current(jobs)
+        for name, number in submission.latest_tasks(jobs).items():
+            if run.resolve() in noted_runs(submission.folder / name):
+                job_id, _, task = number.partition("_")
+                return Submission(submission.folder, job_id, task)
     return None
 
 

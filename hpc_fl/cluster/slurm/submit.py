@@ -15,6 +15,7 @@ from hpc_fl.cluster.slurm.script import SETTINGS, TRAINING, WRITTEN_BY, Work, re
 from hpc_fl.cluster.slurm.submission import Submission, is_task_list
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
+from hpc_fl.core.filesystem import create_private
 from hpc_fl.core.outputs import FileSet
 from hpc_fl.core.own_files import require_own
 from hpc_fl.engine.resumed_config import config_for_resume
@@ -63,7 +64,7 @@ def prepare(
         require_own(
             submission.id_file, lambda content: all(map(bytes.isdigit, content.split())), _OTHER_FOLDER
         )
-        if work.tasks:
+        if work.tasks or site.sbatch.get("array"):
             require_own(submission.tasks_file, lambda text: is_task_list(json.loads(text)), _OTHER_FOLDER)
         script = render(request, site, config.name, submission.folder, work)
         _check_script(script)
@@ -105,24 +106,37 @@ def _remove_empty(created: Iterable[Path]) -> None:
             folder.rmdir()
 
 
-def submit_job(submission: Submission, script: str, settings: Mapping[str, str]) -> str:
+def submit_job(
+    submission: Submission,
+    script: str,
+    settings: Mapping[str, str],
+    indices: Sequence[range] = (),
+    *,
+    private: bool = False,
+) -> str:
     """Write the script and the settings, submit the job with sbatch, and return its job id.
 
-    ``settings`` has the text of each run's settings by its folder's name, in the order of the array's tasks.
-    A single run has the name "" and no subfolder.
+    Args:
+        submission: The job's folder.
+        script: The text of the batch script.
+        settings: The text of each run's settings by its folder's name, in the order of the array's tasks. A
+            single run has the name "" and no subfolder.
+        indices: The tasks of a script's array, whose folders are named by their numbers.
+        private: Whether only the owner may read the batch script.
 
     Raises:
         HpcFlError: If the files cannot be written.
         ConfigError: If Slurm rejects the job. The previous files are then restored.
     """
     tasks = {str(task): name for task, name in enumerate(settings) if name}
-    earlier_tasks = submission.all_tasks(slurm.jobs()) if tasks else {}
+    earlier_tasks = submission.all_tasks(slurm.jobs()) if tasks or indices else {}
     files = {submission.folder / name / SETTINGS: text for name, text in settings.items()}
     files[submission.script] = script
     previous_contents = {file: file.read_bytes() for file in files if file.exists()}
     created = {*submission.created, *(folder for file in files for folder in _absent_folders(file.parent))}
+    contents = {file: text.encode() for file, text in files.items()}
     try:
-        _write_job_files(submission.folder, {file: text.encode() for file, text in files.items()})
+        _write_job_files(submission.folder, contents, private=submission.script if private else None)
     except OSError as error:
         raise HpcFlError(
             f"{submission.folder}: cannot be written ({error.strerror}); choose another with --run-dir"
@@ -140,20 +154,30 @@ def submit_job(submission: Submission, script: str, settings: Mapping[str, str])
         raise ConfigError(f"Slurm would not take this job: {reason}")
 
     number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
+    tasks |= {str(task): str(task) for numbers in indices for task in numbers}
     if tasks:
         submission.record_tasks(earlier_tasks | {number: tasks})
-    with submission.id_file.open("a") as numbers:
-        numbers.write(f"{number}\n")
+    with submission.id_file.open("a") as ids:
+        ids.write(f"{number}\n")
     return number
 
 
-def _write_job_files(folder: Path, contents: Mapping[Path, bytes], removed: Iterable[Path] = ()) -> None:
-    """Replace a job's script and settings all at once. Raises OSError."""
+def _write_job_files(
+    folder: Path, contents: Mapping[Path, bytes], removed: Iterable[Path] = (), private: Path | None = None
+) -> None:
+    """Replace a job's script and settings all at once, with ``private`` for its owner. Raises OSError."""
     with FileSet(folder, "job").replacing([str(file.relative_to(folder)) for file in removed]) as draft:
         for file, content in contents.items():
             written = draft / file.relative_to(folder)
             written.parent.mkdir(exist_ok=True)
+            if file == private or (file.exists() and not file.stat().st_mode & 0o077):
+                create_private(written).close()
             written.write_bytes(content)
+        if private is not None and private.exists() and private.stat().st_mode & 0o077:
+            try:
+                private.chmod(0o600)  # A replaced file passes on its permissions.
+            except PermissionError:  # It is another user's, or the mount has fixed modes.
+                private.unlink()
 
 
 def require_no_job(folder: Path) -> None:

@@ -117,7 +117,6 @@ def test_cluster_defaults_expand_environment_variables(
         "qos: $NOT_SET_HERE": "qos: got '$NOT_SET_HERE', but $NOT_SET_HERE is not set",
         "qos: $EMPTY": "qos: got '$EMPTY', but $EMPTY is not set, or empty",
         "modules: gcc/13": "modules: got 'gcc/13', expected a list: [gcc/13]",
-        "sbatch: {time: 8:00:00}": 'sbatch.time: got 28800, expected a text in quotes: "8:00:00", "30"',
         "acount: x": "acount: unknown key",
         "- x": "got a list",
     }.items():

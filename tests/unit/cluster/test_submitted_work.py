@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -171,12 +172,19 @@ def test_a_resume_extends_all_runs_of_a_sweep_and_changes_nothing_else(caplog):
     assert "has finished, and keeps rounds=2" in caplog.text
 
 
-def test_a_resumed_sweep_does_not_validate_each_task_on_each_run(monkeypatch):
-    names = tasks(submit("mine.yaml --array seed=0..5"))
-    validate = mock.Mock(wraps=sweep_folder.apply_overrides)
-    monkeypatch.setattr(sweep_folder, "apply_overrides", validate)
-    assert command("train --resume rounds=2 --array seed=0..5 --run-dir study --dry-run").split() == names
-    assert validate.call_count <= 2 * len(names)
+@pytest.mark.every_case
+@pytest.mark.parametrize("words", ["--resume rounds=2", "mine.yaml"])
+def test_the_work_to_find_a_sweeps_runs_is_linear(words, monkeypatch):
+    names = tasks(submit("mine.yaml --array seed=0..7"))
+    limits = {"apply_overrides": 2, "overridden": 1, "differences": 4}  # calls for each run
+    spies = {}
+    for name in limits:
+        owner = sweep_folder._StoredRun if name == "differences" else sweep_folder
+        spies[name] = mock.create_autospec(getattr(owner, name), side_effect=getattr(owner, name))
+        monkeypatch.setattr(owner, name, spies[name])
+    assert command(f"train {words} --array seed=0..7 --run-dir study --dry-run").split() == names
+    for name, limit in limits.items():
+        assert spies[name].call_count <= limit * len(names), name
 
 
 def test_a_second_sweep_leaves_the_queued_runs_to_their_job():
@@ -248,6 +256,9 @@ def test_a_sweep_names_the_runs_that_have_warned():
         ("--sbatch gres=gpu:2,ssd:1", "--sbatch gpus=4", ["gpus=4", "gres=ssd:1"], ["gres=gpu:2,ssd:1"]),
         ("--gpus-per-node 4", "--sbatch gres=ssd:1", ["gres=ssd:1"], []),
         ("-c 8", "--sbatch cpus-per-gpu=2", ["cpus-per-gpu=2"], ["cpus-per-task=8"]),
+        ("-c 8", "--sbatch tres-per-task=cpu=2", ["tres-per-task=cpu=2"], ["cpus-per-task=8"]),
+        ("--gpus-per-node 4", "--sbatch ntasks-per-gpu=1", ["ntasks-per-gpu=1"], ["ntasks-per-node=4"]),
+        ("--sbatch depend=afterok:5", "--sbatch tasks-per-node=4", [], ["dependency=afterok:5"]),
         ("", "--sbatch no-requeue", ["no-requeue"], ["requeue"]),
         (
             "--sbatch exclusive --sbatch dependency=5",
@@ -271,8 +282,8 @@ def test_a_resumed_job_keeps_each_option_that_is_not_given_again(first, again, g
 def test_a_script_gets_its_arguments_as_text_also_when_it_is_resumed():
     set_defaults(launcher="env", python="show")
     Path("my script.py").touch()
-    arguments = ["a b", "it's", '"$HOME"', "", "x\nsource y", "-tiny", "--elastic", "--run-dir", "own"]
-    line = ["submit", "my script.py", *arguments[:6], "-N", "2", "--run-dir=study", "--", *arguments[6:]]
+    arguments = ["a b", "it's", '"$HOME"', "", "x\nsource y", "-small", "--elastic", "--run-dir", "own"]
+    line = ["submit", "-N", "2", "--run-dir=study", "my script.py", *arguments[:6], "--", *arguments[6:]]
     assert "2 ranks on 2 nodes" in command(line)
     for _ in range(2):
         start("study/job.sbatch")
@@ -285,12 +296,127 @@ def test_a_script_gets_its_arguments_as_text_also_when_it_is_resumed():
 
 def test_a_script_gets_the_options_that_it_defines():
     set_defaults(launcher="env", python="show")
-    Path("mine.py").write_text("options = '--run-dir', '--resume', '--nodes'")
-    assert "option of both" in command("submit mine.py --nodes 3")
+    Path("mine.py").write_text("options = '--run-dir', '--resume'")
     submit("--nodes 3 mine.py")
     Path("study/config.yaml").touch()
     start("study/job.sbatch")
     assert Path("arguments").read_text() == f"<mine.py><--resume><--run-dir><{Path('study').absolute()}>"
+
+
+def test_an_option_of_submit_after_a_script_must_follow_two_dashes():
+    Path("mine.py").touch()
+    for words in ("--nodes 8", "--nodes=8", "-N 8", "-N8", "-t1:00", "--resume", "--run-dir x", "--help"):
+        assert "put it before the script for submit" in command(f"submit mine.py --lr 1 {words}"), words
+        for line in (f"mine.py --lr 1 -- {words}", f"-- mine.py --lr 1 {words}"):
+            script = command(f"submit --dry-run {line}")
+            assert f"job.sh mine.py --lr 1 {words}\n" in script
+            assert "nodes=1" in directives(script)
+
+
+def test_only_the_owner_can_read_a_scripts_arguments(request):
+    request.addfinalizer(partial(os.umask, os.umask(0o022)))
+    Path("mine.py").touch()
+
+    def modes():
+        files = [file for file in Path("study").rglob("*") if file.is_file()]
+        return [file.stat().st_mode & 0o777 for file in files if "made-up" in file.read_text()]
+
+    submit("mine.py --hf-token made-up")
+    assert modes() == [0o600]
+    Path("study/job.sbatch").chmod(0o644)  # as 0.11.0 has left it
+    submit("--resume")
+    assert modes() == [0o600]
+    Path("bin/sbatch").write_text("#!/bin/bash\nexit 1\n")
+    assert "would not take" in command("submit --run-dir study --resume mine.py")
+    assert modes() == [0o600]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("words", ["mine.py", "mine.yaml", "--scaling mine.yaml"])
+def test_a_job_that_is_resumed_from_another_folder_keeps_its_own(words, tmp_path, monkeypatch):
+    for name in ("first", "second"):
+        Path(name).mkdir()
+        Path(name, "queue").touch()
+        Path(name, "mine.yaml").write_text(STUDY if name == "first" else "not: valid")
+        Path(name, "mine.py").write_text("" if name == "first" else "'--run-dir'")
+    monkeypatch.chdir("first")
+    before = submit(words, tmp_path / "study")
+    assert f"chdir={tmp_path}/first" in directives(before)
+    monkeypatch.chdir("../second")
+    assert sorted(submit("--resume", tmp_path / "study").splitlines()) == sorted(before.splitlines())
+
+    resume = f"submit --dry-run --run-dir {tmp_path}/study --resume"
+    if words != "mine.yaml":
+        assert "give its absolute path" in command(f"{resume} {words}")
+    (tmp_path / "first").rename(tmp_path / "moved")
+    assert "first is gone" in command(resume)
+    assert f"chdir={tmp_path}/second/../moved" in directives(command(f"{resume} --sbatch chdir=../moved"))
+
+
+def test_slurm_gets_the_defaults_as_they_were_written(monkeypatch):
+    written = {
+        "mem": "0", "time": "8:00:00", "nice": "010", "comment": "1.10", "wckey": "0x1F", "job-name": "1e3",
+        "begin": "2030-01-01T10:00:00", "kill-on-invalid-dep": "no", "wait-all-nodes": "1", "no-kill": "off",
+    }  # fmt: skip
+    others = {"exclusive": "yes", "requeue": "false", "open-mode": "null", "qos": "", "constraint": "$KIND"}
+    monkeypatch.setenv("KIND", "a100")
+    set_defaults()
+    lines = [f"  {key}: {value}\n" for key, value in (written | others).items()]
+    Path("settings/hpc_fl/slurm.yaml").write_text(
+        f"account: 0123\npartition: false\nsbatch:\n{''.join(lines)}"
+    )
+    options = directives(submit("mine.yaml"))
+    assert {f"{key}={value}" for key, value in written.items()} <= options
+    assert {"account=0123", "exclusive", "constraint=a100"} <= options
+    assert not [option for option in options if option.startswith(("requeue", "open", "qos", "partition"))]
+    assert "needs a value" in command("submit mine.yaml --sbatch mem")
+
+
+def test_a_removed_option_stays_removed_in_every_resume():
+    sbatch = {"gres": "gpu:4", "dependency": "singleton", "time": "5", "mem": "4G", "const": "a100"}
+    set_defaults(partition="main", account="mine", sbatch=sbatch)
+    removed = ("gres", "depend", "time", "partition", "acco", "constraint", "signal", "requeue")
+    before = directives(submit(f"mine.yaml {' '.join(f'--sbatch {name}=' for name in removed)}"))
+    assert not [option for option in before if option.startswith((*removed, "const"))]
+    for _ in range(2):
+        assert directives(submit("--resume")) == before
+
+    set_defaults(sbatch=sbatch | {"licenses": "x"})
+    output = command("submit --dry-run --run-dir study --resume --sbatch gres=gpu:1")
+    assert directives(output) - before == {"gres=gpu:1", "licenses=x"}
+    assert "slurm.yaml adds licenses" in output
+    assert "could mean account" in command("submit mine.yaml --sbatch acc=")
+
+
+def test_each_task_of_a_scripts_array_has_its_number_and_its_folder():
+    set_defaults(launcher="env", python="""bash -c 'show "$SLURM_ARRAY_TASK_ID" "$@"'""")
+    Path("mine.py").write_text("'--run-dir'")
+    assert "array=1,4-8:4%2" in directives(submit("--sbatch array=1,4-8:4%2 mine.py"))
+    for task in "14":
+        start("study/job.sbatch", SLURM_ARRAY_JOB_ID="11", SLURM_ARRAY_TASK_ID=task)
+        assert Path("arguments").read_text() == f"<{task}><--run-dir><{Path('study', task).absolute()}>"
+    queue("11_1", "11_4", "11_8")
+    assert [line.split()[-1] for line in command("status study").splitlines()[1:]] == ["1", "4", "8"]
+    again = "--resume --sbatch array=4"
+    assert f"--run-dir study {again}" in command("cancel study/4")
+    queue()
+
+    Path("study/4/config.yaml").touch()
+    assert "holds a run" in command("submit --run-dir study --sbatch array=4 mine.py")
+    assert "holds an array" in command("submit --run-dir study --resume --sbatch array=")
+    assert again in command("submit --run-dir study/4 --resume")
+    assert "array=1,4-8:4%2" in directives(submit("--resume"))
+    assert "array=4" in directives(submit(again))
+    assert "only for a script" in command("submit mine.yaml --sbatch array=0-4")
+
+
+def test_tasks_per_gpu_replace_tasks_per_node():
+    set_defaults(sbatch={"ntasks-per-node": 3, "gpus-per-task": 1})
+    line = "submit mine.yaml -N 2 --sbatch ntasks-per-gpu=2"
+    for gpus in ("--gpus-per-node 2", "--gpus-per-node a:1,b:1", "--sbatch gres=gpu:2", "--sbatch gpus=4"):
+        assert "8 ranks on 2 nodes" in command(f"{line} {gpus}"), gpus
+    assert "remove one of them" in command(f"{line} --gpus-per-node 2 --ntasks-per-node 4")
+    assert "unequal" in command(f"{line} --sbatch gpus=3")
 
 
 def forget_calls(monkeypatch):
