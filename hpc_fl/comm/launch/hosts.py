@@ -55,13 +55,34 @@ def parse_hosts(text: str) -> list[Host]:
 
 def read_hostfile(path: Path) -> list[Host]:
     """Read a hostfile with lines such as ``h1 slots=2``. Raises ConfigError if it cannot be used."""
+    return _parse_entries(_host_lines(path), "--hostfile", "'h1 slots=2'")
+
+
+def require_plain_hostfile(path: Path) -> None:
+    """Raise ConfigError for a hostfile that mpirun would refuse without saying why."""
+    if not path.is_file():  # mpirun explains a missing file, and a pipe can be read only once.
+        return
+    _host_lines(path)
+    for number, line in enumerate(path.read_bytes().split(b"\n"), 1):
+        entry = line.partition(b"#")[0]
+        if b"\r" in entry or not entry.isascii():
+            raise ConfigError(
+                f"--hostfile: line {number} of {path} is {entry!r}, which mpirun cannot read. Save the file "
+                "as ASCII text with Unix line ends, as dos2unix does."
+            )
+
+
+def _host_lines(path: Path) -> list[str]:
+    """Return a hostfile's lines without comments and blank ones. Raise ConfigError if none is left."""
     try:
         lines = [line.partition("#")[0] for line in decode(path.read_bytes()).splitlines()]
     except OSError as error:
         raise ConfigError(f"--hostfile: cannot read {path} ({error.strerror}); check the path") from error
     except UnicodeError as error:
         raise ConfigError(f"--hostfile: {path}: {error}") from None
-    return _parse_entries([line for line in lines if line.strip()] or [""], "--hostfile", "'h1 slots=2'")
+    if not (entries := [line for line in lines if line.strip()]):
+        raise ConfigError(f"--hostfile: {path} names no host; add a line such as 'h1 slots=2' for each")
+    return entries
 
 
 def _parse_entries(entries: Iterable[str], option: str, example: str) -> list[Host]:

@@ -23,8 +23,10 @@ from types import FrameType
 from typing import Final
 
 from hpc_fl.comm.launch.horovodrun import HorovodrunOptions
+from hpc_fl.comm.launch.hosts import require_plain_hostfile
 from hpc_fl.comm.launch.job import MpirunJob
 from hpc_fl.comm.launch.liveness import RollCall
+from hpc_fl.comm.launch.mca import also_excluding, chosen_value
 from hpc_fl.comm.launch.variables import user_variables
 from hpc_fl.comm.launch.watchdog import children
 from hpc_fl.core.filesystem import provide_home
@@ -179,10 +181,14 @@ def mpirun_command(
         The command as a list of words.
 
     Raises:
-        ConfigError: If mpirun is missing, `ranks` is less than 1, or ULFM is required but unavailable.
+        ConfigError: If mpirun is missing, `ranks` is less than 1, a hostfile is unusable, or ULFM is required
+            but unavailable.
     """
     if ranks is not None and ranks < 1:
         raise ConfigError(f"ranks: {ranks} given, 1 or more expected")
+    for option, value in itertools.pairwise(options):
+        if option == "--hostfile":
+            require_plain_hostfile(Path(value))
     mpirun = find_mpirun()
     major = open_mpi_major(mpirun)
     obstacle = ulfm_obstacle(major)
@@ -206,12 +212,13 @@ def _open_mpi_options(major: int, oversubscribed: bool, ulfm: bool) -> list[str]
     """Return our default Open MPI options. `oversubscribed` means that there are more ranks than cores."""
     options = ["--with-ft", "ulfm"] if ulfm else []
     if ulfm and "OMPI_MCA_coll" not in os.environ:
-        options += ["--mca", "coll", "^han,cuda"]  # these components do not survive a failure
+        # These components do not survive a failure.
+        options += ["--mca", "coll", also_excluding(chosen_value("coll"), "han,cuda")]
     # Not bound to cores: with one or two ranks mpirun would give each a single core, and torch needs its
     # share. Oversubscription is always allowed: mpirun counts cores, where this process may own hardware
     # threads.
     options += ["--oversubscribe", "--bind-to", "none"]
-    if oversubscribed:
+    if oversubscribed and chosen_value("mpi_yield_when_idle") is None:
         # Idle ranks must yield their core. Open MPI does so only if its own count of cores is exceeded.
         options += ["--mca", "mpi_yield_when_idle", "1"]
     if in_step_of_srun():

@@ -5,32 +5,31 @@ rank decides for itself, because mpirun also finds hosts in schedulers and files
 """
 
 import os
-import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Final
 
-_BTL: Final = "OMPI_MCA_btl"
-_WITHOUT_NETWORK: Final = {
-    # Open MPI's TCP transport listens on every address, whichever interface it is given.
-    _BTL: "^tcp,ofi,uct,usnic,openib",
-    # MPICH, Intel MPI and some components of Open MPI send through UCX or libfabric.
-    "UCX_TLS": "^tcp",
-    "FI_TCP_IFACE": "lo",
-    "FI_SOCKETS_IFACE": "lo",
-}
+from hpc_fl.comm.launch.mca import also_excluding, chosen_value
+
+_SHARED_MEMORY: Final = frozenset(("sm", "vader", "shm", "mm", "posix", "sysv"))
+"""The names of the shared-memory transports in Open MPI and UCX."""
 _SIZES: Final = {"OMPI_COMM_WORLD_SIZE": "OMPI_COMM_WORLD_LOCAL_SIZE", "PMI_SIZE": "MPI_LOCALNRANKS"}
 """The variables with the number of ranks in the job and on this host, from Open MPI and from MPICH."""
 
 
 def _default_variables() -> dict[str, str]:
-    """Return the settings that keep MPI off the network, without those that the user has chosen."""
-    variables = {name: value for name, value in _WITHOUT_NETWORK.items() if name not in os.environ}
-    with suppress(OSError, RuntimeError):  # There is no such file, or no home folder.
-        parameters = Path("~/.openmpi/mca-params.conf").expanduser().read_text(errors="replace")
-        if re.search(r"^\s*btl\s*=", parameters, re.MULTILINE):
-            variables.pop(_BTL, None)
+    """Return the settings that keep MPI off the network, as far as the user's and the site's allow that."""
+    # MPICH, Intel MPI and some components of Open MPI send through libfabric or UCX.
+    variables = {name: os.environ.get(name, "lo") for name in ("FI_TCP_IFACE", "FI_SOCKETS_IFACE")}
+    for name, selection, network in (
+        ("UCX_TLS", os.environ.get("UCX_TLS"), "tcp"),
+        # Open MPI's TCP transport listens on every address, whichever interface it is given.
+        ("OMPI_MCA_btl", chosen_value("btl"), "tcp,ofi,uct,usnic,openib"),
+    ):
+        # A list of transports to use stands. Ranks that may not use shared memory need the network.
+        named = (selection or "").lstrip("^").split(",")
+        if not selection or (selection.startswith("^") and _SHARED_MEMORY.isdisjoint(named)):
+            variables[name] = also_excluding(selection, network)
     return variables
 
 
@@ -53,9 +52,11 @@ def without_network() -> Iterator[None]:
     The environment is restored, because such a process may go on to launch ranks on several hosts.
     """
     variables = _default_variables()
+    before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
     try:
         yield
     finally:
         for name in variables:
             del os.environ[name]
+        os.environ.update(before)

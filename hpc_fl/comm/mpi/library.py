@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.exits import stop_using_mpi
+from hpc_fl.comm.launch.mca import PREFIX, chosen_value
 from hpc_fl.core.filesystem import provide_home
 from hpc_fl.core.versions import version_of
 from hpc_fl.errors import ConfigError
@@ -46,13 +47,13 @@ from 1.79 to 1.66 s (1.60), and our ring allreduce from 1.25 to 1.22 s (1.20).
 
 
 def open_mpi_defaults() -> dict[str, str]:
-    """Return our Open MPI environment defaults that the user has not set. Set them before importing MPI."""
+    """Return our Open MPI variables that neither user nor site has set. Set them before MPI starts."""
     # Idle ranks yield their core, also to other jobs, which mpirun knows nothing about.
-    defaults = {"OMPI_MCA_btl_tcp_eager_limit": str(EAGER_BYTES), "OMPI_MCA_mpi_yield_when_idle": "1"}
+    defaults = {"btl_tcp_eager_limit": str(EAGER_BYTES), "mpi_yield_when_idle": "1"}
     if not Path("/sys/class/infiniband").exists():
         # Open MPI 5.0.11 otherwise prints an error on every rank when the first window is made.
-        defaults["OMPI_MCA_osc"] = "^ucx"
-    return {name: value for name, value in defaults.items() if name not in os.environ}
+        defaults["osc"] = "^ucx"
+    return {PREFIX + name: value for name, value in defaults.items() if chosen_value(name) is None}
 
 
 def initialise() -> None:
@@ -170,8 +171,8 @@ def _is_cray() -> bool:
 
 
 def _mca(parameter: str) -> str:
-    """Return a parameter of Open MPI that the environment or ``mpirun --mca`` has set, or ""."""
-    return os.environ.get(f"OMPI_MCA_{parameter}", "")
+    """Return a parameter of Open MPI that the environment, ``mpirun --mca`` or a file has set, or ""."""
+    return chosen_value(parameter) or ""
 
 
 def _mapped_files() -> str:

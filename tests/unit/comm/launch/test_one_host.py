@@ -7,6 +7,7 @@ import pytest
 from support.jobs import mpirun, run
 
 from hpc_fl.comm.launch.one_host import confine_to_host, without_network
+from hpc_fl.comm.mpi.library import open_mpi_defaults
 
 OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
 MPICH = {"PMI_SIZE": "2", "MPI_LOCALNRANKS": "2"}
@@ -61,12 +62,32 @@ def test_the_users_variables_stay(variables):
     assert variables.items() >= chosen.items()
 
 
-def test_the_users_parameter_file_stays_in_force(variables, tmp_path):
-    (tmp_path / ".openmpi").mkdir()
-    (tmp_path / ".openmpi" / "mca-params.conf").write_text("btl = tcp,self\n")
-    variables.update(OPEN_MPI)
+@pytest.mark.parametrize("choice", ["tcp,self", "^sm"])
+@pytest.mark.parametrize(
+    ("file", "variable", "value"),
+    [
+        (".openmpi/mca-params.conf", "HOME", ""),
+        ("etc/openmpi-mca-params.conf", "OPAL_PREFIX", ""),
+        ("site/openmpi-mca-params.conf", "OPAL_SYSCONFDIR", "site"),
+        ("site.conf", "OMPI_MCA_mca_base_param_files", "site.conf"),
+    ],
+)
+def test_a_parameter_file_stays_in_force(variables, tmp_path, choice, file, variable, value):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(f"# btl = ^ofi\nbtl = {choice}\nbtl_tcp_eager_limit = 4096\n")
+    variables.update(OPEN_MPI | {variable: str(tmp_path / value)})
     confine_to_host()
     assert "OMPI_MCA_btl" not in variables
+    assert "OMPI_MCA_btl_tcp_eager_limit" not in open_mpi_defaults()
+
+
+def test_exclusions_add_up(variables, tmp_path):
+    (tmp_path / "openmpi-mca-params.conf").write_text("btl = ^smcuda\n")
+    variables.update({"OPAL_SYSCONFDIR": str(tmp_path), "UCX_TLS": "^ud"})
+    with without_network():
+        assert variables["OMPI_MCA_btl"].startswith("^smcuda,tcp,")
+        assert variables["UCX_TLS"] == "^ud,tcp"
+    assert variables["UCX_TLS"] == "^ud"
 
 
 def test_a_process_without_a_launcher_passes_no_setting_on(variables):
@@ -77,8 +98,8 @@ def test_a_process_without_a_launcher_passes_no_setting_on(variables):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
-def test_ranks_of_mpirun_have_no_open_port():
-    code, output = mpirun(2, "-c", f"import hpc_fl{COUNT_PORTS}")
+def test_ranks_of_mpirun_have_no_open_port_although_the_user_excludes_another_transport():
+    code, output = mpirun(2, "-c", f"import hpc_fl{COUNT_PORTS}", OMPI_MCA_btl="^openib")
     assert (code, output.count("open ports: 0")) == (0, 2), output
 
 
