@@ -12,15 +12,16 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr
+from contextlib import ExitStack, contextmanager, redirect_stderr
 from hashlib import blake2b
 from io import StringIO
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from hpc_fl.comm.exits import MPI_ENDS
-from hpc_fl.comm.launch.job_notes import job_asks_to_stop
+from hpc_fl.comm.launch.job_notes import job_asks_to_stop, original_signal
 from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
+from hpc_fl.comm.signal_shield import deliver_raised_signals, shielding_children
 from hpc_fl.core.activity import note_activity
 from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import (
@@ -256,6 +257,7 @@ class StopSignals:
 
     A second SIGINT raises KeyboardInterrupt. Python handles signals only in the main thread, so in any other
     thread no handlers are installed. A SIGUSR1 that a batch job has sent before the block counts too.
+    Children that start within the block do not receive SIGUSR1 and SIGINT.
 
     Args:
         heard: Called with the name of the first signal.
@@ -263,36 +265,40 @@ class StopSignals:
 
     def __init__(self, heard: Callable[[str], object] = lambda _: None) -> None:
         self._on_signal = heard
-        self.requested: str | None = None
-        """The first reason to stop: a signal's name ("SIGTERM"), or the text given to `ask`."""
+        self._requested: str | None = None
         self.received: str | None = None
         """The name of the first signal, even if `ask` came before it."""
         self._interrupts = 0
-        self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._restore = ExitStack()
+
+    @property
+    def requested(self) -> str | None:
+        """The first reason to stop: a signal's name ("SIGTERM"), or the text given to `ask`."""
+        deliver_raised_signals()
+        return self._requested
 
     def ask(self, what: str) -> None:
         """Request a stop from any thread, as a signal would. ``what`` is the reason."""
-        self.requested = self.requested or what
+        self._requested = self._requested or what
 
     def _handle_signal(self, signum: int, _frame: FrameType | None) -> None:
         self._interrupts += signum == signal.SIGINT
         if self._interrupts > 1:
             raise KeyboardInterrupt
-        self.received = self.received or signal.Signals(signum).name
-        if self.requested is None:
-            self.requested = self.received
-            self._on_signal(self.requested)
+        if self.received is None:
+            self.received = original_signal() if signum == signal.SIGUSR1 else signal.Signals(signum).name
+        if self._requested is None:
+            self._requested = self.received
+            self._on_signal(self._requested)
 
     def __enter__(self) -> "StopSignals":
         if threading.current_thread() is threading.main_thread():
-            self._previous_handlers = {
-                signum: signal.signal(signum, self._handle_signal) for signum in _STOP_SIGNALS
-            }
+            for signum in _STOP_SIGNALS:
+                self._restore.callback(signal.signal, signum, signal.signal(signum, self._handle_signal))
+            self._restore.enter_context(shielding_children())
         if job_asks_to_stop():
-            self.ask("SIGUSR1")
+            self.ask(original_signal())
         return self
 
     def __exit__(self, *_: object) -> None:
-        for signum, handler in self._previous_handlers.items():
-            signal.signal(signum, handler)
-        self._previous_handlers = {}
+        self._restore.close()

@@ -60,7 +60,8 @@ def run_leg(case, changes, folder, *, one_round=False, backward_threads=True, **
         first_round = session.federation.round
         at_start = state_devices(session) if resume else {}
         signals = StopSignals()
-        signals.requested = "the test" if one_round else None
+        if one_round:
+            signals.ask("the test")
         result = session.run(signals)
         at_end = state_devices(session)
         session.close()

@@ -4,6 +4,7 @@ The ranks run small scripts without torch, so that they start quickly.
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -319,7 +320,7 @@ def test_a_signal_before_mpi_has_started_ends_the_job(tmp_path: Path, ulfm: bool
     process.stdout.readline()
     process.send_signal(signal.SIGTERM)
     code, output = finish(process, AFTER_FAILURE)
-    assert code == 128 + signal.SIGUSR1, output
+    assert code == 128 + signal.SIGTERM, output
 
 
 def _runs(process: int) -> bool:
@@ -404,6 +405,8 @@ def test_a_signal_at_the_launcher_asks_the_ranks_to_stop(
                 stopped[0] = stop.requested is not None
                 transport.allreduce(stopped, "max")
                 time.sleep(0.01)
+        print("reason:", stop.requested, flush=True)
+        transport.barrier()
         sys.exit(75)
         """,
         ranks=2,
@@ -414,6 +417,7 @@ def test_a_signal_at_the_launcher_asks_the_ranks_to_stop(
     got, output = job.end()
     assert got == 75, output
     assert "rank 0: " not in output
+    assert set(re.findall(r"SIG[A-Z]+1?", output)) == {signum.name}, output
 
 
 @each_way

@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Final
 
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
+from hpc_fl.comm.launch.job_notes import SIGNAL_FILE
 from hpc_fl.comm.launch.liveness import REPORT_FILE, ROLL_FOLDER, RollCall
 from hpc_fl.comm.launch.watchdog import Watchdog, children
 from hpc_fl.core.telemetry.log import log_displayed
@@ -42,7 +43,9 @@ class MpirunJob:
         self._asks = asks
         self._process: subprocess.Popen[bytes] | None = None
         self._early_signals: list[int] = []
-        self._stop_requested = False
+        self._first_signal: signal.Signals | None = None
+        self._signal_file: Path | None = None
+        self._watchdog: Watchdog | None = None
         self._interrupts = 0
 
     def on_signal(self, signum: int, _frame: FrameType | None) -> None:
@@ -50,9 +53,14 @@ class MpirunJob:
         if self._process is None:
             self._early_signals.append(signum)
             return
-        self._stop_requested = True
+        if self._first_signal is None:
+            self._first_signal = signal.Signals(signum)
+            if self._signal_file is not None:
+                with suppress(OSError):  # A full disk must not prevent the stop.
+                    self._signal_file.write_text(self._first_signal.name)
         self._interrupts += signum == signal.SIGINT
-        if signum == signal.SIGINT and self._interrupts > 1:
+        has_no_ranks = self._watchdog is not None and self._watchdog.waits_for_children
+        if has_no_ranks or (signum == signal.SIGINT and self._interrupts > 1):
             self._terminate(self._process)
         else:
             self._process.send_signal(_ASK_TO_STOP if self._asks else signum)
@@ -63,6 +71,9 @@ class MpirunJob:
         A rank that aborts writes its exit code and message to `report`. `roll` tracks the ranks' liveness.
         """
         launcher_env = {REPORT_FILE: str(report)}
+        if self._asks:
+            self._signal_file = report.with_name("signal")
+            launcher_env[SIGNAL_FILE] = str(self._signal_file)
         if roll.ranks:
             launcher_env[ROLL_FOLDER] = str(roll.folder)
         # No stdin: reading the terminal from a background process group would suspend mpirun.
@@ -77,7 +88,7 @@ class MpirunJob:
         for signum in self._early_signals:
             self.on_signal(signum, None)
 
-        watchdog = Watchdog(roll)
+        self._watchdog = watchdog = Watchdog(roll, _say)
         trouble: str | None = None
         while trouble is None and process.poll() is None and not report.exists():
             with suppress(subprocess.TimeoutExpired):
@@ -110,6 +121,8 @@ class MpirunJob:
             return self._failed(lost)
         if lost and not killed and not roll.not_started():
             _say(f"{lost}\n")
+        if code == 128 + _ASK_TO_STOP and self._first_signal is not None:  # It has stood for that signal.
+            return 128 + self._first_signal
         return code
 
     def _print_report(self, process: "subprocess.Popen[bytes]", report: Path) -> int:
@@ -126,9 +139,9 @@ class MpirunJob:
 
     def _failed(self, trouble: str) -> int:
         """Print the problem and return the exit code of a failed, or signalled, job."""
-        if self._stop_requested:  # ranks that do not catch the signal yet end by it
+        if self._first_signal is not None:  # ranks that do not catch the signal yet end by it
             _say(f"{trouble}; a signal had asked the job to end\n")
-            return 128 + _ASK_TO_STOP
+            return 128 + self._first_signal
         _say(f"{trouble}\n")
         return EXIT_FAILURE
 

@@ -13,6 +13,8 @@ from typing import Final, Literal
 
 _FOLDER: Final = "HPC_FL_JOB_NOTES"
 _SCRIPT: Final = "HPC_FL_JOB_SCRIPT"
+SIGNAL_FILE: Final = "HPC_FL_SIGNAL_FILE"
+"""The variable with the file in which any launcher names the signal that it forwards as SIGUSR1."""
 
 
 def job_folder() -> Path | None:
@@ -44,6 +46,13 @@ def claim_job_folder(settings: str) -> bool:
 def job_asks_to_stop() -> bool:
     """Return whether the job has already sent SIGUSR1."""
     return _FOLDER in os.environ and Path(os.environ[_FOLDER], "stop").exists()
+
+
+def original_signal() -> str:
+    """Return the name of the signal that has reached the launcher, if a SIGUSR1 stands for another."""
+    with suppress(KeyError, OSError):  # There is no such launcher or signal, or the file is on another host.
+        return Path(os.environ[SIGNAL_FILE]).read_text().strip() or "SIGUSR1"
+    return "SIGUSR1"
 
 
 def note_run(folder: Path) -> None:

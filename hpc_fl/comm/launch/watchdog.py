@@ -1,11 +1,15 @@
 """Detection, from the launcher, of jobs that would hang for ever. Imports only the standard library."""
 
+import re
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.launch.liveness import RollCall, format_ranks
 from hpc_fl.core.processes import is_running
+from hpc_fl.errors import listed
 
 _LINGER_SECONDS: Final = 5.0
 _INIT_SECONDS: Final = 4.0
@@ -15,10 +19,18 @@ _RANK: Final = b"OMPI_COMM_WORLD_RANK="
 
 
 class Watchdog:
-    """Monitors mpirun and its child processes for hangs. `roll` tracks ranks only under ULFM."""
+    """Monitors mpirun and its child processes for hangs.
 
-    def __init__(self, roll: RollCall) -> None:
+    Args:
+        roll: Tracks the ranks, but only under ULFM.
+        say: Prints a notice.
+    """
+
+    def __init__(self, roll: RollCall, say: Callable[[str], None]) -> None:
         self._roll = roll
+        self._say = say
+        self.waits_for_children = False
+        """Whether the ranks have ended, and mpirun still relays the output of their children."""
         self._had_ranks = self._all_started = False
         self._peak_living = 0
         self._since: dict[str, float] = {}
@@ -33,7 +45,7 @@ class Watchdog:
             return None
         living = [pid for pid in pids if is_running(pid)]
         return (
-            self._check_mpirun_lingers(living)
+            self._check_mpirun_lingers(mpirun, living)
             or self._check_death_before_init(living)
             or self._check_stuck_in_finalize(living)
             or self._check_unreported_exit(living)
@@ -47,10 +59,20 @@ class Watchdog:
         now = time.monotonic()
         return now - self._since.setdefault(trouble, now)
 
-    def _check_mpirun_lingers(self, living: list[str]) -> str | None:
+    def _check_mpirun_lingers(self, mpirun: int, living: list[str]) -> str | None:
         """Return a message if mpirun outlives all its ranks, as it can when one dies during MPI's start."""
         self._had_ranks = self._had_ranks or bool(living)
         if self._duration("deserted", self._had_ranks and not living) <= _LINGER_SECONDS:
+            return None
+        if not self._roll.lost() and (writers := _writers_to(mpirun)):
+            if not self.waits_for_children:
+                self._say(f"the ranks have ended; waiting for their child processes ({listed(writers)})\n")
+            self.waits_for_children = True
+            del self._since["deserted"]
+            return None
+        if self.waits_for_children:  # The last child may have ended just now, so mpirun gets its time again.
+            self.waits_for_children = False
+            del self._since["deserted"]
             return None
         stays = f"mpirun did not end though its ranks had, {_LINGER_SECONDS:g} s ago; it was ended"
         return "\n".join(filter(None, [self._roll.lost(), stays]))
@@ -101,6 +123,29 @@ def children(pid: int) -> list[str] | None:
         return [child for task in tasks for child in (task / "children").read_text().split()]
     except OSError:  # it has just ended, or there is no such file
         return None
+
+
+def _writers_to(mpirun: int) -> list[int]:
+    """Return the other processes that hold a pipe or a terminal from which mpirun relays a rank's output."""
+    files = _open_files(mpirun)
+    channels = {target for target in files.values() if target.startswith("pipe:")}
+    for descriptor in files:
+        with suppress(OSError):
+            details = Path(f"/proc/{mpirun}/fdinfo/{descriptor}").read_text()
+            channels.update(f"/dev/pts/{index}" for index in re.findall(r"tty-index:\s*(\d+)", details))
+    channels -= {files.get(standard, "") for standard in "012"}  # mpirun shares these with its callers.
+    others = (int(folder.name) for folder in Path("/proc").glob("[0-9]*") if folder.name != str(mpirun))
+    return [pid for pid in others if not channels.isdisjoint(_open_files(pid).values())]
+
+
+def _open_files(pid: int) -> dict[str, str]:
+    """Return the target of each descriptor of a process, as far as it can be read."""
+    files = {}
+    with suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                files[link.name] = str(link.readlink())
+    return files
 
 
 def _rank_of_process(pid: str) -> int | None:

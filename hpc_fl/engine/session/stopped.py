@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.comm.launch.job_notes import note_phase, note_run
+from hpc_fl.comm.launch.job_notes import job_asks_to_stop, note_phase, note_run
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.elastic.loop import STORE_LOST
 from hpc_fl.engine.round_clock import OTHER_RANK, TIME_LIMIT
@@ -62,7 +62,9 @@ def handle_stop(result: Result, signals: StopSignals, *, own_signals: bool) -> N
     rounds = outcome.rounds_planned
     # These stops count as a signal, even if this process has not received one itself.
     is_external = _is_external(outcome.stopped)
-    unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and is_external)
+    unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (
+        is_external and (own_signals or job_asks_to_stop())
+    )
     signal = signals.received or (outcome.stopped if unseen else None)
     if result.rank == 0:
         note_phase("stopped" if signal and outcome.stopped else "returned")

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -115,9 +116,22 @@ def test_only_a_second_interrupt_raises() -> None:
     with StopSignals() as stop:
         signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGINT)
-        with pytest.raises(KeyboardInterrupt):
-            signal.raise_signal(signal.SIGINT)
         assert stop.requested == "SIGTERM"
+        interrupter = threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT])
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            interrupter.start()
+            threading.Event().wait()
+        interrupter.join()
+
+
+@pytest.mark.parametrize("signum", [signal.SIGUSR1, signal.SIGINT])
+def test_children_outlive_a_stop_signal_but_can_be_terminated(signum: signal.Signals) -> None:
+    with StopSignals():
+        child = subprocess.Popen(["sleep", "60"])
+    child.send_signal(signum)
+    child.terminate()
+    assert child.wait(60) == -signal.SIGTERM
+    assert signum not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
 
 def test_stop_signals_leave_other_threads_alone() -> None:

@@ -318,3 +318,47 @@ def test_an_mpirun_that_does_not_end_when_asked_is_killed_with_its_ranks(
     while watches.is_running((tmp_path / "pid").read_text().strip()):
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+@pytest.mark.usefixtures("mpi")
+@pytest.mark.parametrize("closed", [">&-", "2>&-"])
+def test_a_job_succeeds_although_a_child_outlives_the_ranks(tmp_path, monkeypatch, closed):
+    monkeypatch.setattr(watches, "_LINGER_SECONDS", 0.0)
+    notices = []
+
+    def release_child(text):
+        notices.append(text)
+        monkeypatch.setattr(watches, "_LINGER_SECONDS", 60.0)
+        (tmp_path / "released").touch()
+
+    monkeypatch.setattr(job, "_say", release_child)
+    child = f"until [ -e {tmp_path}/released ]; do sleep 0.1; done"
+    assert launch.launch(1, ["sh", "-c", f"timeout 60 sh -c '{child}' {closed} & sleep 1"]) == 0
+    assert all("waiting for their child processes" in notice for notice in notices)
+
+
+@pytest.mark.parametrize("command", [["run", "true"], ["train"], ["run", "--elastic", "true"]])
+@pytest.mark.parametrize("content", ["", "# no host\n\n"])
+def test_a_hostfile_without_hosts_is_named(tmp_path, command, content):
+    (tmp_path / "hosts").write_text(content)
+    done = CliRunner().invoke(app, [command[0], "--hostfile", str(tmp_path / "hosts"), *command[1:]])
+    assert f"{tmp_path / 'hosts'} names no host" in f"{done.exception} {done.output}"
+
+
+def test_a_hostfile_needs_unix_line_ends_but_may_use_all_of_mpiruns_syntax(bin_folder):
+    stand_in(bin_folder, OPEN_MPI_5)
+    hosts = bin_folder / "hosts"
+    hosts.write_text("localhost cpu=2 port=22 # é\n")
+    mpirun_command(1, ["x"], options=["--hostfile", str(hosts)])
+    hosts.write_text("localhost slots=2\r\n")
+    with pytest.raises(ConfigError, match=r"line 1 of .*hosts .*Unix line ends"):
+        mpirun_command(1, ["x"], options=["--hostfile", str(hosts)])
+
+
+def test_mpiruns_options_keep_the_sites_parameters(bin_folder, monkeypatch):
+    stand_in(bin_folder, OPEN_MPI_5)
+    (bin_folder / "site.conf").write_text("coll = ^hcoll\nmpi_yield_when_idle = 0\n")
+    monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(bin_folder / "site.conf"))
+    command = mpirun_command(10_000, ["x"], ulfm=True)
+    assert "^hcoll,han,cuda" in command
+    assert "mpi_yield_when_idle" not in command

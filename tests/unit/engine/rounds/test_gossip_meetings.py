@@ -171,7 +171,7 @@ def test_a_signal_makes_all_ranks_meet_at_the_furthest_round_and_the_run_resumes
             ahead.set()
         if (rank, round_) == (4, 2):
             assert ahead.wait(20)
-            signals.requested = "SIGTERM"
+            signals.ask("SIGTERM")
 
     outcomes = train(tmp_path / "stopped", 6, act=act, **LONG)
     (done,) = {one.rounds_done for one in outcomes}
