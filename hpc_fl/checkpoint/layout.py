@@ -11,6 +11,7 @@ root/best.json                   the round of a checkpoint that is marked as the
 """
 
 import json
+import os
 import re
 import secrets
 import shutil
@@ -43,7 +44,9 @@ def rounds(root: Path) -> list[int]:
     """Return the rounds that have a folder, ascending, intact or not."""
     if not root.is_dir():
         return []
-    matches = (_ROUND.fullmatch(path.name) for path in root.iterdir() if path.is_dir())
+    # One listing gives names and types. A later look could miss both a pruned round and its successor.
+    with os.scandir(root) as entries:
+        matches = [_ROUND.fullmatch(entry.name) for entry in entries if entry.is_dir()]
     return sorted(int(match[1]) for match in matches if match)
 
 
@@ -146,10 +149,10 @@ def prune_best(root: Path) -> None:
 
 def best_folder(root: Path) -> Path | None:
     """Return the folder with the model of the best round, or None if there is none."""
-    folders = {round: root / BEST_ROUNDS / folder_name(round) for round in rounds(root / BEST_ROUNDS)}
+    # A running job writes a best round before it removes the mark, so the mark is read first.
     marked = marked_best(root)
-    if marked is not None and marked in rounds(root):
-        folders.setdefault(marked, root / folder_name(marked))
+    folders = {round: root / folder_name(round) for round in rounds(root) if round == marked}
+    folders |= {round: root / BEST_ROUNDS / folder_name(round) for round in rounds(root / BEST_ROUNDS)}
     return folders[max(folders)] if folders else None
 
 

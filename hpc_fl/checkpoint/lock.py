@@ -6,6 +6,7 @@ An elastic run continues with a new group of ranks after a failure. These groups
 import json
 import logging
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Final
 from hpc_fl.core import lock_file
 from hpc_fl.core.lock_file import Holder
 from hpc_fl.core.outputs import replace_durably
+from hpc_fl.core.processes import is_running
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
@@ -86,6 +88,18 @@ def locked(folder: Path, job: tuple[str, int] | None = None, *, is_new: bool = F
         if not leaves_lock:
             with suppress(OSError):
                 _unlock(folder, me)
+
+
+def seems_in_use(folder: Path) -> bool:
+    """Return at once whether a live job holds the folder. Across machines, this trusts the clocks."""
+    try:
+        holder, _ = lock_file.read_holder(folder / LOCK)
+        age = time.time() - (folder / LOCK).stat().st_mtime
+    except OSError:
+        return False
+    if holder.get("place") == lock_file.identity()["place"]:
+        return is_running(str(holder.get("pid")))
+    return age < lock_file.SILENCE
 
 
 def release(folder: Path, job: tuple[str, int]) -> None:

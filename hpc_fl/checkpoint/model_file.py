@@ -13,6 +13,7 @@ from hpc_fl.checkpoint.best_round import describe_better_round
 from hpc_fl.checkpoint.files import DamagedError, tensor_chunks
 from hpc_fl.checkpoint.frozen import FROZEN, PACKED, frozen_file, open_frozen
 from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
+from hpc_fl.checkpoint.lock import seems_in_use
 from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.checkpoint.torch_file import write_torch_file
@@ -78,12 +79,27 @@ def export_model(
     """
     if output is not None:
         require_output("output", output)
-    folder = find_checkpoint(run_dir, round)
-    if (state := read_model(folder, lazy=True)) is None:
+    folder, state = open_checkpoint(run_dir, round, lambda folder: read_model(folder, lazy=True))
+    if state is None:
         raise CheckpointError(
             f"{folder} has the parties' state only: hpc-fl export {run_dir} makes the model"
         )
     return write_model(state, output or run_dir / f"{folder.name}.{kind}", kind)
+
+
+def open_checkpoint[T](run_dir: Path, round: int | str | None, read: Callable[[Path], T]) -> tuple[Path, T]:
+    """Return the folder that :func:`find_checkpoint` finds, and what ``read`` returns for it.
+
+    A running job may remove that folder at any time, and ``read`` then gets its successor. So ``read`` must
+    open all files that are needed later. Lazy tensors keep their files open.
+    """
+    while True:
+        folder = find_checkpoint(run_dir, round)
+        try:
+            return folder, read(folder)
+        except CheckpointError:
+            if folder.exists():
+                raise
 
 
 def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
@@ -101,7 +117,9 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
         manifest = read_manifest(folder)
         if (record := manifest.files.get(MODEL)) is None:
             return None
-        state = open_frozen(folder, manifest.meta) | open_tensors(folder / MODEL, record)
+        # A running job may prune the model's file while the large frozen one is verified.
+        trained = open_tensors(folder / MODEL, record)
+        state = open_frozen(folder, manifest.meta) | trained
         state |= {key: state[stored] for key, stored in manifest.meta.get(TIED, {}).items()}
         state = dict(sorted(state.items()))
         return state if lazy else materialize_all(state)
@@ -136,8 +154,8 @@ def _reading(folder: Path) -> Iterator[None]:
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
     """Return the folder with the model of `round`, of the "best" round, or of the newest checkpoint for None.
 
-    Prints a warning if an evaluated round was better than the "best" one. Raises CheckpointError if there is
-    no such folder.
+    Prints a warning if the run has ended, and an evaluated round was better than the "best" one. Raises
+    CheckpointError if there is no such folder.
     """
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
@@ -154,7 +172,8 @@ def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
         of_round = "" if round is None else f" of round {round}"
         advice = ". --round best takes the best round" if best else ""
         raise CheckpointError(f"no checkpoint{of_round} in {root}; it has {present or 'none'}{advice}")
-    if round == "best" and (better_round := describe_better_round(run_dir)):
+    # A running job records a round's score before it has written the model.
+    if round == "best" and not seems_in_use(run_dir) and (better_round := describe_better_round(run_dir)):
         print_and_log(__name__, logging.WARNING, f"warning: {better_round}")
     return folders[str(round)]
 

@@ -18,6 +18,7 @@ from hpc_fl.errors import ConfigError
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from hpc_fl.checkpoint.pretrained import PretrainedFolder
     from hpc_fl.engine.rundir import RunDir
 
 ROUND = "The checkpoint's round number, or best (default: the newest)."
@@ -49,18 +50,27 @@ def export(
     """
     from hpc_fl.checkpoint.int8_export import quantize_lazily
     from hpc_fl.checkpoint.model_file import (
-        find_checkpoint,
         lacks_frozen_weights,
+        open_checkpoint,
         read_party,
         write_model,
     )
+    from hpc_fl.checkpoint.pretrained import read_pretrained
     from hpc_fl.engine.rundir import RunDir
 
     run = RunDir(run_dir)
-    checkpoint = find_checkpoint(run_dir, round_)
     kind = kind or _FORMATS.get("" if output is None else output.suffix, "safetensors")
     lazy = kind != "csv"  # Large tensors stay on disk until they are written.
     _check_format(kind, small=small)
+
+    def read(checkpoint: Path) -> tuple[bool, PretrainedFolder | None, dict[str, Tensor]]:
+        is_partial = lacks_frozen_weights(checkpoint)
+        pretrained = read_pretrained(checkpoint) if kind == "pretrained" else None
+        if party is None:
+            return is_partial, pretrained, _global_state(run, checkpoint, lazy=lazy)
+        return is_partial, pretrained, read_party(checkpoint, party, lazy=lazy)
+
+    checkpoint, (is_partial, pretrained, state) = open_checkpoint(run_dir, round_, read)
 
     name = checkpoint.name if party is None else f"{checkpoint.name}-{party.replace('/', '-')}"
     if small:
@@ -74,16 +84,11 @@ def export(
             preprocessing_file = output.with_name(f"{output.stem}-preparation.json")
             require_own(preprocessing_file, _is_preprocessing, "or choose another --output")
 
-    state = (
-        _global_state(run, checkpoint, lazy=lazy)
-        if party is None
-        else read_party(checkpoint, party, lazy=lazy)
-    )
     if small:
         state = quantize_lazily(state)
 
-    if kind == "pretrained":
-        typer.echo(_export_pretrained(checkpoint, state, output, of_party=party is not None))
+    if pretrained is not None:
+        typer.echo(_export_pretrained(pretrained, state, output, of_party=party is not None))
         return
     with _with_preprocessing(output, preprocessing_file, run) as file:
         if kind == "csv":
@@ -94,7 +99,7 @@ def export(
             write_model(state, file, kind)
     typer.echo(output)
 
-    if lacks_frozen_weights(checkpoint):
+    if is_partial:
         typer.echo(
             f"note: {output} lacks frozen weights (checkpoint.frozen=false, or quantised ones that "
             "safetensors cannot hold). Load it into your own model "
@@ -180,11 +185,12 @@ def _with_preprocessing(output: Path, preprocessing_file: Path | None, run: RunD
         ) from error
 
 
-def _export_pretrained(checkpoint: Path, state: dict[str, Tensor], output: Path, *, of_party: bool) -> Path:
+def _export_pretrained(
+    folder: PretrainedFolder, state: dict[str, Tensor], output: Path, *, of_party: bool
+) -> Path:
     """Write the folder ``output``, and return the path to pass to ``from_pretrained``."""
-    from hpc_fl.checkpoint.pretrained import ADAPTER, COMPUTED, CONFIG, read_pretrained
+    from hpc_fl.checkpoint.pretrained import ADAPTER, COMPUTED, CONFIG
 
-    folder = read_pretrained(checkpoint)
     if of_party and any(key.startswith(COMPUTED) for key in folder.tensors):
         raise ConfigError(
             "--party: PEFT computes this kind of adapter from the weights, and the checkpoint has only the "

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl import data
-from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
+from hpc_fl.checkpoint.model_file import open_checkpoint, read_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
 from hpc_fl.config.functions import search_first
@@ -68,7 +68,7 @@ def score(
     Args:
         run: The run's folder.
         table: The file to score.
-        round_: The checkpoint to use; see :func:`find_checkpoint`.
+        round_: The checkpoint to use; see :func:`open_checkpoint`.
         id_: The column that identifies each row, if any.
         encoding: The table's encoding, if it is not UTF-8. By default the run's ``data.encoding``.
 
@@ -168,7 +168,7 @@ def _load_model(run: RunDir, config: Config, recipe: Preprocessor, round_: str |
     dataset = data.Dataset("table", sample, sample, recipe.classes)
     search_first(config.pythonpath)
     model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
-    state = read_model(find_checkpoint(run.path, round_))
+    _, state = open_checkpoint(run.path, round_, read_model)
     assert state is not None
     model.module.load_state_dict(state)
     return model.module.eval()

@@ -1,6 +1,7 @@
 """A run keeps its best evaluated round, whatever happens to the run, and says what it monitors."""
 
 import errno
+import itertools
 import json
 import math
 import sys
@@ -16,7 +17,8 @@ from torch import nn
 from typer.testing import CliRunner
 
 import hpc_fl
-from hpc_fl.checkpoint import best_store, export_model, layout
+from hpc_fl.checkpoint import best_store, export_model, layout, model_file
+from hpc_fl.checkpoint.lock import locked
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_model, read_party
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
@@ -206,6 +208,8 @@ def test_a_full_disk_leaves_the_earlier_best_round_and_the_run_continues(tmp_pat
     assert "round 2 is the best so far, but was not kept" in capsys.readouterr().err
     assert [path.name for path in (tmp_path / "checkpoints" / "best").iterdir()] == ["round-00000001"]
     assert "of round 1, has f1 0.2000, but round 2 had 0.9000 and was not kept" in export_warning(tmp_path)
+    with locked(tmp_path):  # A running job may still be writing that round.
+        assert not export_warning(tmp_path)
 
     # An estimate is no better round, and damaged records do not stop an export.
     file = tmp_path / "metrics.jsonl"
@@ -277,3 +281,22 @@ def test_a_thread_that_outlives_the_main_thread_keeps_its_best_round_and_its_rep
     (tmp_path / "late.py").write_text(script)
     _, output = jobs.run([sys.executable, "late.py"], tmp_path)
     assert (tmp_path / "run" / "report.html").exists(), output
+
+
+@pytest.mark.parametrize("choice", [[], ["--round", "best"]], ids=["newest", "best"])
+@pytest.mark.parametrize("reads", [0, 1], ids=["before the first read", "between two reads"])
+def test_an_export_follows_a_run_that_replaces_its_checkpoint(tmp_path, monkeypatch, choice, reads):
+    scores = [0, 0.1, 0.2]
+    train(tmp_path, scores[:2], "checkpoint.keep=1")
+    calls = itertools.count()
+    read_manifest = model_file.read_manifest
+
+    def read_during_run(folder):
+        if next(calls) == reads:
+            train(tmp_path, scores, "checkpoint.keep=1", resume=True)
+        return read_manifest(folder)
+
+    monkeypatch.setattr(model_file, "read_manifest", read_during_run)
+    done = CliRunner().invoke(app, ["export", str(tmp_path), *choice])
+    assert done.exit_code == 0, done.exception
+    assert_equal(load_file(tmp_path / "round-00000002.safetensors"), read_model(find_checkpoint(tmp_path)))
