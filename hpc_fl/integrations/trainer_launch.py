@@ -11,13 +11,14 @@ from torch import distributed as dist
 from hpc_fl.comm.launchers import SRUN, claim_launch, sized_launch
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.parties import of_all_ranks
-from hpc_fl.optimizers import party_mesh
+from hpc_fl.optimizers.parties.mesh import start_distributed
 
 
-def _connect_like_torchrun(ranks: int, *, on_cpu: bool) -> None:
+def _connect_like_torchrun(args: Any) -> None:
     """Start torch.distributed, and set the environment variables that Accelerate reads (collective)."""
     if not dist.is_initialized():
-        party_mesh(ranks, device="cpu" if on_cpu else None)
+        on_gpus = not args.use_cpu and torch.cuda.is_available()
+        start_distributed(on_gpus=on_gpus, gloo=args.ddp_backend == "gloo")
 
     rank = dist.get_rank()
     hosts = of_all_ranks(os.environ.get("SLURMD_NODENAME") or socket.gethostname())
@@ -42,7 +43,7 @@ def connect_before_arguments(arguments_class: Any) -> None:
         if may_connect and "LOCAL_RANK" not in os.environ and (launch := sized_launch()) and launch.size > 1:
             needs_address = args.ddp_backend in ("gloo", "nccl") or (args.use_cpu and launch.by != SRUN)
             if dist.is_initialized() or (needs_address and "MASTER_ADDR" not in os.environ):
-                _connect_like_torchrun(launch.size, on_cpu=args.use_cpu)
+                _connect_like_torchrun(args)
         set_up(args)
 
     arguments_class.__post_init__ = connect_and_set_up
@@ -56,7 +57,7 @@ def span_all_ranks(trainer: Any) -> None:
         return
 
     args.use_cpu = args.device.type == "cpu"  # Accelerate connects CPUs only on request.
-    _connect_like_torchrun(launch.size, on_cpu=args.use_cpu)
+    _connect_like_torchrun(args)
     vars(args).pop("_setup_devices", None)  # The next use of this cached property sets up Accelerate again.
     device = args.device
     if args.world_size != dist.get_world_size():

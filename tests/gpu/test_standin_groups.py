@@ -132,6 +132,14 @@ def test_a_party_mesh_binds_its_groups_to_the_ranks_gpu(monkeypatch):
         dist.destroy_process_group()
 
 
+def test_a_party_mesh_keeps_the_scripts_choice_of_gloo():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert {dist.get_backend(group) for group in mesh.party_mesh().get_all_groups()} == {"gloo"}
+    finally:
+        dist.destroy_process_group()
+
+
 def test_a_party_mesh_counts_the_local_ranks_by_their_nodes(monkeypatch):
     store = dist.HashStore()
     local_ranks = []

@@ -19,7 +19,7 @@ from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.group.departure import PARTY_GROUPS, announce_departure
 from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.launchers import as_srun_tasks, device_rank, sized_launch
-from hpc_fl.comm.process_group import backends_of
+from hpc_fl.comm.process_group import uses_nccl
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, serve_store
 from hpc_fl.errors import ConfigError
@@ -37,7 +37,8 @@ def party_mesh(
 
     Unless torch.distributed is initialised, this starts it under mpirun, srun or torchrun, and selects each
     rank's GPU. A script needs no address or port. ``mesh["across"].get_local_rank()`` is the party's number.
-    If any ranks share a GPU, which NCCL refuses, the groups use gloo and rank 0 warns.
+    If any ranks share a GPU, which NCCL refuses, the groups use gloo and rank 0 warns. They also use gloo if
+    the script has started torch.distributed without NCCL.
 
     Args:
         ranks_per_party: The size of a party, which may span nodes. None makes each node one party.
@@ -46,22 +47,15 @@ def party_mesh(
 
     Raises:
         ConfigError: If the ranks do not divide into parties of equal size, or if they share a GPU and
-            torch.distributed was initialised with NCCL alone.
+            torch.distributed was initialised with NCCL.
     """
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
     if not dist.is_initialized():
-        sharing = _start(timeout, on_gpus=device == "cuda")
-    else:
-        sharing = _check_script_group() if device == "cuda" else []
-    backend = _GPU_BACKEND if device == "cuda" and not sharing else "gloo"
-    if sharing and dist.get_rank() == 0:
-        warnings.warn(
-            f"party_mesh: {format_ranks(sharing)} share one GPU, which NCCL refuses, so all ranks use gloo. "
-            "It copies through host memory, and crashes in DTensor.full_tensor() if a party has several "
-            "ranks. For NCCL, give each rank a GPU of its own.",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+        start_distributed(timeout, on_gpus=device == "cuda")
+    elif device == "cuda":
+        _check_script_group()
+    world = dist.distributed_c10d._get_default_group()
+    backend = _GPU_BACKEND if device == "cuda" and uses_nccl(world) else "gloo"
 
     # Group the ranks by node. GROUP_RANK tells apart torchrun's agents, which may share a host.
     hosts: list[object] = [None] * dist.get_world_size()
@@ -119,57 +113,74 @@ def _select_gpu(local_rank: int) -> torch.device:
     return gpu
 
 
-def _ranks_sharing_a_gpu(store: Store, rank: int, size: int) -> list[int]:
-    """Return the ranks of the first GPU that is current on several, or none. Every rank must call this."""
+def _ranks_sharing_a_gpu(store: Store, rank: int, size: int, gpu: torch.device | int) -> list[int]:
+    """Return the ranks of the first GPU that several use, or none. Every rank must call this."""
     # torchrun's store may outlive a restart.
     prefix = f"hpc_fl/gpu/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{next(_comparisons)}"
-    uuid = torch.cuda.get_device_properties(torch.cuda.current_device()).uuid
-    store.set(f"{prefix}/{rank}", f"{_host()} {uuid}")
+    store.set(f"{prefix}/{rank}", f"{_host()} {torch.cuda.get_device_properties(gpu).uuid}")
     users: dict[bytes, list[int]] = {}
-    for user, gpu in enumerate(store.multi_get([f"{prefix}/{peer}" for peer in range(size)])):
-        users.setdefault(gpu, []).append(user)
+    for user, name in enumerate(store.multi_get([f"{prefix}/{peer}" for peer in range(size)])):
+        users.setdefault(name, []).append(user)
     return next((ranks for ranks in users.values() if len(ranks) > 1), [])
 
 
-def _check_script_group() -> list[int]:
-    """Return the ranks that share a GPU. Raise on every rank if the default group cannot connect them."""
+def _check_script_group() -> None:
+    """Raise on every rank if the default group has NCCL, and ranks share a GPU."""
     world = dist.distributed_c10d._get_default_group()
-    sharing = _ranks_sharing_a_gpu(dist.distributed_c10d._get_default_store(), world.rank(), world.size())
-    if sharing and all("nccl" in backend.name().lower() for backend in backends_of(world).values()):
+    if not uses_nccl(world):
+        return
+    store = dist.distributed_c10d._get_default_store()
+    if sharing := _ranks_sharing_a_gpu(store, world.rank(), world.size(), torch.cuda.current_device()):
         raise ConfigError(
             f"party_mesh: {format_ranks(sharing)} share one GPU, but torch.distributed was started with "
             "NCCL, which refuses that. Give each rank its own GPU with torch.cuda.set_device, or start "
             'torch.distributed with the backend "gloo" (Trainer: ddp_backend="gloo", Lightning: '
             'process_group_backend="gloo").'
         )
-    return sharing
 
 
-def _init_group(gpu: torch.device | None, sharing: list[int], timeout: timedelta, **meeting: Any) -> None:
+def _suits_nccl(store: Store, rank: int, size: int, gpu: torch.device) -> bool:
+    """Return whether each rank has its own GPU, and warn on rank 0 if not. Every rank must call this."""
+    sharing = _ranks_sharing_a_gpu(store, rank, size, gpu)
+    if sharing and rank == 0:
+        warnings.warn(
+            f"party_mesh: {format_ranks(sharing)} share one GPU, which NCCL refuses, so all ranks use gloo. "
+            "It copies through host memory, and crashes in DTensor.full_tensor() if a party has several "
+            "ranks. For NCCL, give each rank a GPU of its own.",
+            RuntimeWarning,
+            stacklevel=4,
+        )
+    return not sharing
+
+
+def _init_group(gpu: torch.device | None, timeout: timedelta, *, nccl: bool, **meeting: Any) -> None:
     """Initialise torch.distributed. Without the store, rank and size in ``meeting``, it reads env://."""
-    if gpu is None or sharing:
-        dist.init_process_group("gloo", timeout=timeout, **meeting)
-    else:  # With a device, NCCL connects at once.
+    if nccl:  # With a device, NCCL connects at once.
         dist.init_process_group(_GPU_BACKEND, timeout=timeout, device_id=gpu, **meeting)
+    else:
+        dist.init_process_group("gloo", timeout=timeout, **meeting)
 
 
-def _start(timeout: timedelta, *, on_gpus: bool) -> list[int]:
-    """Initialise torch.distributed on the launcher's ranks. Return the ranks that share a GPU, if any."""
+def start_distributed(timeout: timedelta = timedelta(hours=6), *, on_gpus: bool, gloo: bool = False) -> None:
+    """Initialise torch.distributed on the launcher's ranks, and select each rank's GPU (collective).
+
+    GPUs are connected by NCCL, unless ``gloo`` is set or ranks share one.
+    """
     launch = sized_launch()
     gpu = None
-    sharing: list[int] = []
+    nccl = on_gpus and not gloo
     if launch is None:
         gpu = _select_gpu(0) if on_gpus else None
-        _init_group(gpu, sharing, timeout, store=HashStore(), rank=0, world_size=1)
-        return sharing
+        _init_group(gpu, timeout, nccl=nccl, store=HashStore(), rank=0, world_size=1)
+        return
     if launch.needs_torch:
         if on_gpus:
             meeting, rank, size = next(rendezvous("env://", timeout=timeout))
             # LOCAL_RANK overrides the local rank.
             gpu = _select_gpu(0 if "LOCAL_RANK" in os.environ else _local_rank(meeting, rank))
-            sharing = _ranks_sharing_a_gpu(meeting, rank, size)
-        _init_group(gpu, sharing, timeout)
-        return sharing
+            nccl = nccl and _suits_nccl(meeting, rank, size, gpu)
+        _init_group(gpu, timeout, nccl=nccl)
+        return
 
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
     transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
@@ -190,7 +201,6 @@ def _start(timeout: timedelta, *, on_gpus: bool) -> list[int]:
     )
     if on_gpus:
         gpu = _select_gpu(_local_rank(store, transport.rank))
-        sharing = _ranks_sharing_a_gpu(store, transport.rank, transport.size)
-    _init_group(gpu, sharing, timeout, store=store, rank=transport.rank, world_size=transport.size)
+        nccl = nccl and _suits_nccl(store, transport.rank, transport.size, gpu)
+    _init_group(gpu, timeout, nccl=nccl, store=store, rank=transport.rank, world_size=transport.size)
     announce_departure(transport)
-    return sharing
