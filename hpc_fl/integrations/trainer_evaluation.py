@@ -6,9 +6,10 @@ that returns whether the value differs between any two ranks.
 
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import copy
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,6 +25,13 @@ _TRANSFORMERS: Final = import_framework("transformers")
 _ACCELERATE: Final = import_framework("accelerate")
 UNDIVIDED: Final = "hpc_fl_undivided"
 """The attribute of a prepared loader with the loader that Accelerate was given."""
+
+
+class _Batch(NamedTuple):
+    """A collator's result, and the number of its samples. A collator may stack or pack them in other rows."""
+
+    inputs: Any
+    samples: int | None
 
 
 @contextmanager
@@ -145,11 +153,12 @@ class PartyEvaluation:
         group = self._inside if is_own else None
         batches = [] if self._lacks_set else self._batches(dataloader, group)
         steps = _Lockstep(trainer, dataloader, batches, group)
-        gather = partial(steps.gather, repeats=trainer.args.eval_batch_size, as_objects=as_objects)
+        gather = partial(steps.gather_results, as_objects=as_objects)
         with (
             trainer.accelerator.spanning(group),
             replaced(trainer.accelerator, "gather", steps.gather),
             replaced(trainer, "gather_function", gather),
+            replaced(trainer, "prediction_step", partial(steps.predict, trainer.prediction_step)),
             replaced(trainer.args, "average_tokens_across_devices", False),  # It would count spare batches.
             steps.sharing_tokens(trainer) if averages_tokens else nullcontext(),
         ):
@@ -182,28 +191,48 @@ class PartyEvaluation:
         is_known = source is last_source or (isinstance(source, str) and source == str(last_source))
         # Hashing is collective, so all ranks hash if any of them has a new set.
         if self._differ(is_known) or not is_known:
-            digest = party_digest(self._batches(loader, self._inside), self._inside)
+            batches = self._batches(loader, self._inside)
+            digest = party_digest((batch.inputs for batch in batches), self._inside)
             self._digests[name] = source, digest
         return self._differ(digest)
 
-    def _batches(self, prepared: Any, group: dist.ProcessGroup | None) -> Iterable[Any]:
+    def _batches(self, prepared: Any, group: dist.ProcessGroup | None) -> Iterable[_Batch]:
         """Return this rank's batches, without the repeated rows by which Accelerate would bias the loss."""
         loader = getattr(prepared, UNDIVIDED, None)
         rank = dist.get_rank(group)
         ranks = dist.get_world_size(group)
         if loader is None:
-            return chain(prepared)
+            return _counted(prepared)
         if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
-            return islice(chain(loader), rank, None, ranks)  # With chain, the loader starts only when used.
+            return islice(_counted(loader), rank, None, ranks)
 
         sampler = loader.batch_sampler
         if self._trainer.accelerator.split_batches and loader.batch_size:
             sampler = BatchSampler(loader.sampler, max(1, loader.batch_size // ranks), loader.drop_last)
         with fixed_seed():
             indices = list(islice(sampler, rank, None, ranks))
-        kept = "collate_fn", "num_workers", "pin_memory", "worker_init_fn", "multiprocessing_context"
+        kept = "num_workers", "pin_memory", "worker_init_fn", "multiprocessing_context"
         options = {name: getattr(loader, name) for name in kept}
-        return DataLoader(loader.dataset, batch_sampler=indices, **options)
+        collate = partial(_collate, loader.collate_fn)
+        return DataLoader(loader.dataset, batch_sampler=indices, collate_fn=collate, **options)
+
+
+def _collate(collate: Callable[[Any], Any], samples: Any) -> _Batch:
+    # A data set's __getitems__ may return something else than a list of samples.
+    count = len(samples) if isinstance(samples, list) else None
+    inputs = collate(samples)
+    return _Batch(inputs, count or _TRANSFORMERS.trainer_pt_utils.find_batch_size(inputs))
+
+
+def _counted(loader: Any) -> Iterator[_Batch]:
+    """Yield a loader's batches. Unless it is a plain DataLoader that collates, each row is a sample."""
+    if type(loader) is DataLoader and loader.batch_sampler is not None:
+        counting = copy(loader)
+        vars(counting).update(collate_fn=partial(_collate, loader.collate_fn), persistent_workers=False)
+        yield from counting
+    else:
+        for inputs in loader:
+            yield _Batch(inputs, _TRANSFORMERS.trainer_pt_utils.find_batch_size(inputs))
 
 
 def _prepare(
@@ -230,7 +259,7 @@ class _Lockstep:
     """Tells Accelerate to drop no rows of the last step."""
 
     def __init__(
-        self, trainer: Any, loader: Any, batches: Iterable[Any], group: dist.ProcessGroup | None
+        self, trainer: Any, loader: Any, batches: Iterable[_Batch], group: dist.ProcessGroup | None
     ) -> None:
         self._batch_size: int = trainer.args.eval_batch_size
         self._accelerator = trainer.accelerator
@@ -239,7 +268,8 @@ class _Lockstep:
         self._group = group
         self.scored_rows = 0
         self._rows: int | None = None
-        """The rows of this step that count. None means all."""
+        """The samples of this step that count. None means all."""
+        self._loss_is_next = False
         self.end_of_dataloader = False
 
     def __getattr__(self, name: str) -> Any:
@@ -268,11 +298,11 @@ class _Lockstep:
                 # Look one batch ahead, because Accelerate must know during a step whether it is the last.
                 next_batch = next(batches, None)
                 self.end_of_dataloader = not self._anywhere(next_batch is not None)
-                self._rows = 0 if batch is None else _TRANSFORMERS.trainer_pt_utils.find_batch_size(batch)
+                self._rows = 0 if batch is None else batch.samples
                 self.scored_rows += self._batch_size if self._rows is None else self._rows
-                yield _ACCELERATE.utils.send_to_device(
-                    spare if batch is None else batch, self._accelerator.device
-                )
+                evaluated = batch or spare
+                assert evaluated is not None
+                yield _ACCELERATE.utils.send_to_device(evaluated.inputs, self._accelerator.device)
                 batch = next_batch
         finally:
             self._rows = None
@@ -296,21 +326,30 @@ class _Lockstep:
         all_tokens, all_rows = totals
         return all_tokens * rows / all_rows if rows else tokens
 
-    def gather(self, tensor: Any, repeats: int | None = None, *, as_objects: bool = False) -> Any:
-        """Concatenate the ranks' nested tensors.
+    def predict(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run Trainer's prediction ``step``, and note whether it has a loss, which Trainer gathers first."""
+        results = step(*args, **kwargs)
+        self._loss_is_next = results[0] is not None
+        return results
 
-        Trainer repeats a batch's loss ``repeats`` times, even for a short batch. The surplus is dropped.
-        """
+    def gather_results(self, tensor: Any, *, as_objects: bool) -> Any:
+        """Concatenate one of a step's results over the ranks."""
+        if self._loss_is_next:  # Trainer repeats a batch's loss as for a full batch, even for a short one.
+            self._loss_is_next = False
+            tensor = tensor[: self._rows]
         if as_objects and isinstance(tensor, list):
             return list(chain(*of_all_ranks([] if self._rows == 0 else tensor, self._group)))
-        return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
+        return self.gather(tensor)
 
-    def _gather_rows(self, values: Tensor, repeats: int | None) -> Tensor:
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the ranks' nested tensors."""
+        return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor)
+
+    def _gather_rows(self, values: Tensor) -> Tensor:
         """Concatenate the ranks' tensors along dimension 0, where their lengths may differ."""
         values = values if values.ndim else values[None]
-        # Drop the results of a spare batch, and the surplus copies of a repeated loss.
-        if self._rows == 0 or values.shape == (repeats,):
-            values = values[: self._rows]
+        if self._rows == 0:  # These are the results of a spare batch.
+            values = values[:0]
 
         # all_gather needs equal shapes, so each rank pads its rows to the largest count.
         counts = torch.cat(all_gather(torch.tensor(len(values), device=values.device), self._group)).tolist()

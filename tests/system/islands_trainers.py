@@ -372,6 +372,14 @@ def trainer_averages_the_tokens_of_an_evaluation_step():
         found = trainer.evaluate(samples(shared))["eval_loss"]
         assert found == plain_loss(shared.split(12 if averages else 2), trainer.model)
 
+    # DPOTrainer's collator stacks two rows for each sample. Each party's last batch is short.
+    trainer = make_trainer(rows(12))
+    trainer.data_collator = lambda batch: transformers.default_data_collator(batch * 2)
+    federate(trainer, ranks_per_party=3)
+    found = trainer.evaluate(sets["own"])["eval_loss"]
+    assert found == pytest.approx(trainer.model.net(torch.cat(own)).square().mean().item(), rel=1e-5)
+    assert len(trainer.predict(sets["own"]).predictions) == 2 * len(sets["own"])
+
 
 def trainer_counts_the_tokens_of_a_party():
     sets = [rows(12, party) for party in range(2)]
