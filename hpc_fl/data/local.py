@@ -70,11 +70,13 @@ class FirstReading:
         recipe: The preprocessing that it fitted, if any.
         legacy: Whether it began before run format 4.
         blank_merged_cells: Whether it began before run format 6, and read merged cells as empty.
+        mixed_encodings: Whether it began before run format 16, and read a damaged UTF-8 file otherwise.
     """
 
     recipe: Preprocessing | None = None
     legacy: bool = False
     blank_merged_cells: bool = False
+    mixed_encodings: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,10 @@ def files(
         exclude=exclude, missing=missing, categorical=categorical, positive=positive, columns=columns
     )
     rules = replace(
-        rules, encoding=encoding, blank_merged_cells=began is not None and began.blank_merged_cells
+        rules,
+        encoding=encoding,
+        blank_merged_cells=began is not None and began.blank_merged_cells,
+        mixed_encodings=began is not None and began.mixed_encodings,
     )
     features = _without_subject(features, targets, subject)
 

@@ -108,6 +108,7 @@ def text(
     grows: bool = False,
     split: SplitRule = "stratified",
     numeric_answers: bool = True,
+    mixed_encodings: bool = False,
 ) -> Dataset:
     """Load text files as a data set for next-token prediction. Each document is a group.
 
@@ -127,6 +128,7 @@ def text(
         grows: Documents may be added later, and none may then move between training and test data.
         split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
         numeric_answers: False reads only the questions if all answers are numbers, as runs of format 7 do.
+        mixed_encodings: Use ``encoding`` even for a file that is mostly UTF-8, as runs of format 15 do.
 
     Returns:
         The data set, with notes on what was assumed to read the files.
@@ -136,7 +138,12 @@ def text(
     """
     unused_fields: set[str] = set()
     read_file = partial(
-        _read, encoding=encoding, field=field, numeric_answers=numeric_answers, unused=unused_fields
+        _read,
+        encoding=encoding,
+        mixed_encodings=mixed_encodings,
+        field=field,
+        numeric_answers=numeric_answers,
+        unused=unused_fields,
     )
     train_documents, test_documents = _documents(train, test, read_file)
     names = [*train_documents, *test_documents]
@@ -225,11 +232,12 @@ def _read(
     file: str,
     *,
     encoding: str | None,
+    mixed_encodings: bool,
     field: str | Literal[False] | None,
     numeric_answers: bool,
     unused: set[str],
 ) -> str:
-    content = read_text(Path(file), encoding)
+    content = read_text(Path(file), encoding, mixed_encodings=mixed_encodings)
     if field is False:
         return content
     return text_of(content, file, field, numeric_answers=numeric_answers, unused=unused)

@@ -66,7 +66,9 @@ def read_data(
     Returns:
         One data set for all parties, or this rank's own parties.
     """
-    began = FirstReading(before.recipe, before.legacy_split, before.blank_merged_cells)
+    began = FirstReading(
+        before.recipe, before.legacy_split, before.blank_merged_cells, before.mixed_encodings
+    )
     factory = component(
         config.data,
         "data",
@@ -77,6 +79,7 @@ def read_data(
         grows=bool(config.data.online),
         split=split_rule(config, legacy=before.legacy_split),
         numeric_answers=not before.drops_numeric_answers,
+        mixed_encodings=before.mixed_encodings,
         began=began if before.resumed else None,
         splits_again=config.evaluate.holdout is not None,
     )

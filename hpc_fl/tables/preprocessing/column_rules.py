@@ -42,6 +42,7 @@ class ColumnRules:
         columns: The column names of a file without a header.
         blank_merged_cells: See :class:`ReadOptions`. It belongs to a resumed run, and is no declaration.
         encoding: See :class:`ReadOptions`. It describes the files, and is not stored with a preprocessing.
+        mixed_encodings: See :class:`ReadOptions`. It belongs to a resumed run too.
     """
 
     exclude: tuple[str, ...] = ()
@@ -51,6 +52,7 @@ class ColumnRules:
     columns: tuple[str, ...] = ()
     blank_merged_cells: bool = field(default=False, compare=False)
     encoding: str | None = field(default=None, compare=False)
+    mixed_encodings: bool = field(default=False, compare=False)
 
     @classmethod
     def of(
@@ -125,6 +127,7 @@ class ColumnRules:
             header="strict" if self.columns else "optional",
             blank_merged_cells=self.blank_merged_cells,
             encoding=self.encoding,
+            mixed_encodings=self.mixed_encodings,
         )
 
     def open(

@@ -24,6 +24,7 @@ class ReadOptions:
         blank_merged_cells: Read a workbook's merged cells as empty, apart from the first, as the releases up
             to run format 5 did.
         encoding: The encoding of a text file that is not UTF-8, such as "cp1252".
+        mixed_encodings: Use ``encoding`` even for a file that is mostly UTF-8, as up to run format 15.
 
     Example:
         >>> options = ReadOptions(columns=("age", "chol", "num"), missing={"chol": [0]})
@@ -37,6 +38,7 @@ class ReadOptions:
     header: Literal["strict", "optional"] = "strict"
     blank_merged_cells: bool = False
     encoding: str | None = None
+    mixed_encodings: bool = False
 
 
 DEFAULTS: Final = ReadOptions()

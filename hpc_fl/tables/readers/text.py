@@ -88,7 +88,9 @@ def read_table_text(path: Path, target: str, options: ReadOptions) -> TextFile:
         return _in_memory(path, sheet.text, remark, frozenset(sheet.rounded))
     with path.open("rb") as file:
         extent = _measure(path, file)
-    return _on_disk(path, extent) or _in_memory(path, read_text(path, options.encoding))
+    return _on_disk(path, extent) or _in_memory(
+        path, read_text(path, options.encoding, mixed_encodings=options.mixed_encodings)
+    )
 
 
 def _on_disk(path: Path, extent: Extent) -> TextFile | None:

@@ -68,6 +68,8 @@ class ResumeInfo:
     """Those releases held the global weights and the targets of a float64 model in float32."""
     resets_tensors: Annotated[bool, _BeforeFormat(16)] = False
     """Those releases kept only a party's plain attributes, and none under ``training.local``."""
+    mixed_encodings: Annotated[bool, _BeforeFormat(16)] = False
+    """Those releases read a UTF-8 file in ``data.encoding`` if one of its lines was not UTF-8."""
     tensors: StoredTensors | None = None
     """Which tensors the newest checkpoint shares, or None if there is no checkpoint."""
     accepted: frozenset[str] = frozenset()
