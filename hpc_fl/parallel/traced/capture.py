@@ -24,7 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.core.forward import Arguments, split_keywords
 from hpc_fl.core.rng import GLOBAL_GENERATORS
-from hpc_fl.core.signatures import signature
+from hpc_fl.core.signatures import has_undefined_annotation, signature
 from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import EAGER, disable_compilation, uncompiled_name
@@ -395,7 +395,7 @@ def _trace_with_export(
 
     with (
         warnings.catch_warnings(),
-        _named_keywords(module, len(positional), keywords),
+        _readable_signature(module, len(positional), keywords),
         python.record(),
         ContiguousPairs(),
         NoDataAssignments(),
@@ -453,18 +453,22 @@ def _trace_with_export(
 
 
 @contextmanager
-def _named_keywords(module: nn.Module, positional: int, keywords: Collection[str]) -> Iterator[None]:
-    """Name the keywords in the signature of a ``forward(**kwargs)``, as wrappers such as PEFT's have it.
+def _readable_signature(module: nn.Module, positional: int, keywords: Collection[str]) -> Iterator[None]:
+    """Give ``forward`` a signature that torch.export can use.
 
-    torch.export cannot give a variable batch size to what ``**kwargs`` collects.
+    torch.export evaluates the annotations, which may name what only a type checker imports. It also cannot
+    give a variable batch size to what ``**kwargs`` collects, as wrappers such as PEFT's have it.
     """
     forward, attributes = module.forward, vars(module)
-    if not keywords or set(keywords) <= set(signature(forward).parameters):
+    readable = signature(forward)
+    if not set(keywords) <= set(readable.parameters):
+        names = [*(f"input_{place}" for place in range(positional)), *keywords]
+        readable = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
+    elif not has_undefined_annotation(forward):
         yield
         return
-    names = [*(f"input_{place}" for place in range(positional)), *keywords]
     named: Any = wraps(forward)(lambda *args, **kwargs: forward(*args, **kwargs))  # noqa: PLW0108
-    named.__signature__ = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
+    named.__signature__ = readable
     instance_override = {"forward": forward} if "forward" in attributes else {}
     attributes["forward"] = named
     try:
