@@ -123,6 +123,9 @@ class RoundRecords:
         self._plain = 0
         self._exchanged = 0
         self._dense = 0
+        self._sent_since_start = (
+            0  # Unlike ``sent``, it lacks the rounds before a resume, as ``_dense`` does.
+        )
 
     def begin(self, elapsed: float) -> None:
         """Start the timers. ``elapsed`` is the number of seconds that the run took before it was resumed."""
@@ -241,6 +244,7 @@ class RoundRecords:
         self._plain += plain
         self._exchanged += sum(totals[:_EXCHANGED])
         self._dense += dense
+        self._sent_since_start += sum(totals)
         self.sent += sum(totals)
         self._cost[:] = local.elapsed, self.sent
 
@@ -291,9 +295,15 @@ class RoundRecords:
             rows["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"
         times = self._exchanged / self._dense if self._dense else 1.0
         if f"{100 * times:.3g}" != "100":  # Omit a row that would read "100 %".
-            share = f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
-            rows["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
+            rows["exchange sent"] = f"{_format_share(times)} what a dense allreduce sends, headers included"
+            in_all = _format_share(self._sent_since_start / self._dense)
+            if in_all != _format_share(times):
+                rows["all messages"] = f"{in_all} that allreduce, with the evaluation"
         return rows
+
+
+def _format_share(times: float) -> str:
+    return f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
 
 
 def make_records(context: RunContext) -> RoundRecords:

@@ -47,6 +47,10 @@ def test_bytes_of_every_kind_are_in_the_record_and_those_of_the_exchange_in_the_
         assert record["bytes_total"] == total
         share = f"{100 * (total if kind in EXCHANGED else 0) / (DENSE * size):.3g} %"
         assert records.savings()["exchange sent"].startswith(share)
+        if kind in EXCHANGED:
+            assert "all messages" not in records.savings()
+        else:
+            assert records.savings()["all messages"].startswith(f"{100 * total / (DENSE * size):.3g} %")
 
     run_ranks(size, law)
 
