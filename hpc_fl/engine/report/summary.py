@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Final, Self, TypeAlias
+from unicodedata import normalize
 
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.engine.report.groups import (
@@ -23,8 +24,26 @@ Columns: TypeAlias = dict[str, list[str]]
 
 _SCORES: Final = ("accuracy", "loss", "model_accuracy", "auroc", "bits_per_byte")
 _MARKDOWN_SPECIALS: Final = re.compile(r"[\\`*_|\[\]<>~&$]")
+_GREEK: Final = "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ"
+_GREEK_COMMANDS: Final = (
+    "alpha beta gamma delta varepsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau upsilon "
+    "varphi chi psi omega Gamma Delta Theta Lambda Xi Pi Sigma Upsilon Phi Psi Omega"
+)
+_MATH: Final = {
+    **dict(zip(_GREEK, _GREEK_COMMANDS.split(), strict=True)),
+    "±": "pm",
+    "µ": "mu",
+    "≤": "leq",
+    "≥": "geq",
+    "≠": "neq",
+    "≈": "approx",
+    "∞": "infty",
+}
+_PLAIN_LATEX: Final = re.compile(r"[ -~\n°²³¹·×ßæÆøØœŒłŁ–—\u0300-\u0304\u0306-\u0308\u030a-\u030c\u0327]")  # noqa: RUF001
+"""Matches what pdflatex prints without a package, once accents are split from their letters."""
 _LATEX_SPECIALS: Final = str.maketrans(
     {
+        **{character: f"$\\{command}$" for character, command in _MATH.items()},
         **{character: f"\\{character}" for character in "&%$#_{}"},
         # At the start of a row, these would be arguments of the line break before them.
         **{character: f"{{{character}}}" for character in "[*"},
@@ -35,9 +54,7 @@ _LATEX_SPECIALS: Final = str.maketrans(
         ">": r"\textgreater{}",
         "|": r"\textbar{}",
         "`": r"\textasciigrave{}",
-        "±": r"$\pm$",
         "†": r"\dag{}",
-        "µ": r"$\mu$",
     }
 )
 
@@ -92,6 +109,11 @@ class Summary:
 
 def _escape_markdown(text: str) -> str:
     return _MARKDOWN_SPECIALS.sub(r"\\\g<0>", _one_line(text))
+
+
+def unknown_to_latex(text: str) -> list[str]:
+    """Return the characters of ``text`` on which pdflatex may stop without a package."""
+    return sorted({character for character in text if _PLAIN_LATEX.sub("", normalize("NFD", character))})
 
 
 def _escape_latex(text: str) -> str:

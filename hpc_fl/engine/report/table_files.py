@@ -1,5 +1,6 @@
 """The tables that ``hpc-fl compare`` writes: the summary, the runs and their curves."""
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import isnan
 from pathlib import Path
@@ -20,9 +21,9 @@ from hpc_fl.engine.report.groups import (
 )
 from hpc_fl.engine.report.history import with_costs
 from hpc_fl.engine.report.resolved import resolved_values
-from hpc_fl.engine.report.summary import Summary, scores_of
+from hpc_fl.engine.report.summary import Summary, scores_of, unknown_to_latex
 from hpc_fl.engine.report.warned import warnings_of
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, few
 
 SUMMARY_SUFFIXES: Final = (".csv", ".md", ".tex")
 _COSTS: Final = ("training_bytes", "evaluation_bytes", "seconds")
@@ -37,6 +38,8 @@ _CURVES: Final = (
 
 _Row = dict[str, object]
 
+logger = logging.getLogger(__name__)
+
 
 def write_summary(groups: Sequence[RunGroup], target: float | None, path: Path) -> None:
     """Write one row per group, in the format of the path's suffix, one of :data:`SUMMARY_SUFFIXES`."""
@@ -47,6 +50,13 @@ def write_summary(groups: Sequence[RunGroup], target: float | None, path: Path) 
         return
     summary = Summary.of(groups, target)
     text = summary.markdown() if suffix == ".md" else summary.latex()
+    if suffix == ".tex" and (unknown := unknown_to_latex(text)):
+        logger.warning(
+            "--summary: %s has %s, which pdflatex may not know; replace them there, or use XeLaTeX with a "
+            "font that has them",
+            path,
+            few(unknown),
+        )
     try:
         replace_durably(path, text.encode())
     except OSError as error:

@@ -25,6 +25,7 @@ from hpc_fl.engine.report import write_report
 from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, table
 from hpc_fl.engine.report.comparison_plot import draw
 from hpc_fl.engine.report.groups import COMMON_NAMES, RunGroup, read_groups
+from hpc_fl.engine.report.table_files import write_summary
 from hpc_fl.engine.session import train
 from hpc_fl.errors import ConfigError
 
@@ -475,3 +476,14 @@ def test_legends_are_short_and_a_line_has_one_marker(tmp_path, figures):
     labels = {text.get_text() for text in figures[0].legends[0].get_texts()}
     assert {"ring, fourbit, lr=0.5", "allreduce, dense, lr=0.1"} < labels
     assert all(line.get_markevery() == [-1] for line in figures[0].axes[0].lines)
+
+
+def test_latex_gets_commands_for_greek_letters_and_a_warning_for_unknown_ones(tmp_path, caplog):
+    run = leave_run(tmp_path / "sweep" / "0", [0.5])
+    add_to_records(run, metrics={"Δ loss≥0.9 é R²": 1.0})
+    write_summary(read_groups([run]), None, tmp_path / "s.tex")
+    assert r"$\Delta$ loss$\geq$0.9 é R²" in (tmp_path / "s.tex").read_text()
+    assert "pdflatex" not in caplog.text
+    add_to_records(run, metrics={"损失": 1.0})
+    write_summary(read_groups([run]), None, tmp_path / "s.tex")
+    assert re.search("损.* pdflatex may not know", caplog.text)
