@@ -112,7 +112,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
         from hpc_fl.engine.rundir import RunDir
 
         if (folder := RunDir(resumed)).holds_run():
-            stored = folder.kept_config().model_dump(mode="json")
+            stored = (folder.edited_config() or folder.kept_config()).tree()
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
             # With auto, a resumed run keeps vmap, unless the overrides split the model.
@@ -131,7 +131,7 @@ def files_read(settings: list[str] | None, config: Config | None) -> list[Path |
     from hpc_fl.config.scopes import leaves
     from hpc_fl.sites.policy.paths import files_to_open
 
-    named = {} if config is None else files_to_open(leaves(config.model_dump(mode="json")))
+    named = {} if config is None else files_to_open(leaves(config.tree()))
     return [split_settings(settings or [])[0], *(path for paths in named.values() for path in paths)]
 
 

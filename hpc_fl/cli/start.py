@@ -190,7 +190,7 @@ def _sweep(
 
 def _joiner_config(settings: list[str], run: Path, *, has_policy: bool) -> Config:
     """Load the given configuration file, or else the run's configuration from its ticket, with overrides."""
-    from hpc_fl.config.load import apply_overrides
+    from hpc_fl.config.load import apply_overrides, unpack_sections
 
     ticket = Ticket.read(run)
     path, overrides = split_settings(with_elastic(settings))
@@ -200,7 +200,7 @@ def _joiner_config(settings: list[str], run: Path, *, has_policy: bool) -> Confi
         raise ConfigError(
             f"--join: {run} holds no configuration; give one, or use hpc-fl run --join for a script"
         )
-    return apply_overrides(ticket.settings(has_policy=has_policy), overrides)
+    return apply_overrides(unpack_sections(ticket.settings(has_policy=has_policy)), overrides)
 
 
 def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:

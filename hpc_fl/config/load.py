@@ -19,6 +19,7 @@ from hpc_fl.config.run import Config
 from hpc_fl.config.section import Custom, expand, name_of, sections_in
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.config.torch_names import then_allowed
+from hpc_fl.config.values import write_value, write_yaml
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.core.text_input import decode
@@ -143,19 +144,24 @@ def dump_config(config: Config) -> str:
     Returns:
         YAML text that :func:`load_config` reads back to an equal configuration.
     """
-    return _dump(config.model_dump(mode="json"))
+    return write_yaml(config.tree())
 
 
 def dump_settings(config: Config) -> str:
     """Serialise a configuration for a later job, without the defaults that it may replace."""
     # The user's own data may decide the partition and the number of parties, unless those are written out.
     open_keys = unset_division(config) if isinstance(config.data, Custom | Files | Npz) else ()
-    return _dump(config.model_dump(mode="json", exclude=set(open_keys)))
+    return write_yaml({key: value for key, value in config.tree().items() if key not in open_keys})
 
 
-def _dump(tree: Mapping[str, Any]) -> str:
-    dumper = yaml.CSafeDumper if yaml.__with_libyaml__ else yaml.SafeDumper
-    return yaml.dump(tree, Dumper=dumper, sort_keys=False)
+def pack_sections(config: Config) -> dict[str, str]:
+    """Return the YAML text of each top-level key, for a file or a message in JSON."""
+    return {key: write_value(value) for key, value in config.tree().items()}
+
+
+def unpack_sections(packed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the nested keys that :func:`pack_sections` has written."""
+    return {key: _parse_value(key, text) if isinstance(text, str) else text for key, text in packed.items()}
 
 
 def read_yaml(path: Path, *, unique_keys: bool = False) -> dict[str, Any]:

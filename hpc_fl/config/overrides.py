@@ -5,15 +5,19 @@ A bare name is an override such as ``strategy=fedadam``, which gives a section o
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.compression.nearest_blocks import nearest_block
 from hpc_fl.config.scopes import SCOPES, leaves
+from hpc_fl.config.values import write_value
 from hpc_fl.errors import ConfigError
+
+_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 
 Tree = dict[str, Any]
 Override = tuple[str, Any]
@@ -40,7 +44,8 @@ def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
     """Set a nested key in place. Naming another component drops the previous component's keys."""
     *sections, last = path
     # Descend to the key's section. A section that is only a name, or is missing, becomes a mapping.
-    for section in sections:
+    for depth in range(len(sections)):
+        section = _key_in(tree, path[: depth + 1])
         inner = tree.get(section)
         if isinstance(inner, str):
             inner = {"name": inner}
@@ -52,7 +57,16 @@ def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
         return
     if last == "name" and sections and tree.get("name") not in (None, value):
         tree.clear()
-    tree[last] = value
+    tree[_key_in(tree, path)] = value
+
+
+def _key_in(mapping: Mapping[Any, Any], path: Sequence[str]) -> Any:
+    """Return the key of ``mapping`` that ends ``path``. Within an argument, digits are an integer."""
+    text = path[-1]
+    for key in mapping:
+        if text == (key if isinstance(key, str) else write_value(key)):
+            return key
+    return int(text) if "args" in path[:-2] and _INTEGER.fullmatch(text) else text
 
 
 def overridden(

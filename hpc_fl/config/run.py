@@ -26,6 +26,12 @@ class Config(RunSchema):
         """The keys that the overrides behind this configuration have dropped."""
         return self._origin
 
+    def title(self, *, data_from_python: bool = False) -> str:
+        """Return the name to display. The default name is an example's, which misstates other data."""
+        if self.name != Config.model_fields["name"].default:
+            return self.name
+        return "unnamed" if data_from_python else str(self.data.name)
+
     def with_origin(self, origin: Origin) -> Config:
         """Return an equal configuration that remembers ``origin``."""
         copy = self.model_copy()

@@ -17,6 +17,7 @@ from pydantic import (
 )
 
 from hpc_fl.config.functions import FUNCTION_NAME
+from hpc_fl.config.values import yaml_values
 from hpc_fl.config.yaml_loader import AnyValue
 from hpc_fl.core.limits import LARGEST_INTEGER
 
@@ -29,6 +30,10 @@ class Section(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    def tree(self) -> dict[str, Any]:
+        """Return all keys as nested mappings of YAML's types, in which a user's arguments are unchanged."""
+        return dict(yaml_values(self.model_dump()))
 
     def with_defaults(self, defaults: Mapping[str, Any]) -> Self:
         """Return a copy with these values, which count as unset, and so yield to a resumed run's."""

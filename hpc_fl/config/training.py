@@ -252,9 +252,9 @@ class ScheduleSection(_OfTorch):
                 )
         return self
 
-    @model_serializer(mode="wrap", when_used="json")
+    @model_serializer(mode="wrap")
     def _without_callables(self, serialize: Callable[[Self], Any]) -> Any:
-        """Write ``python`` in place of each function object, which JSON cannot hold."""
+        """Write ``python`` in place of each function object, which YAML cannot hold."""
         names = {key: FROM_PYTHON for key, value in self.functions.items() if callable(value)}
         return serialize(self.model_copy(update=names))
 

@@ -47,27 +47,6 @@ def bounded_events(text: str) -> list[yaml.Event]:
     return list(_checked(_events(text, yaml.SafeLoader)))
 
 
-def check_tree(tree: object) -> None:
-    """Raise YamlLimitError if nested lists and mappings, as JSON gives them, are too many or too deep."""
-    level = [tree]
-    values = 0
-    for _ in range(MAX_DEPTH + 1):
-        values += len(level)
-        if values > MAX_VALUES:
-            raise YamlLimitError(f"it has more than {MAX_VALUES:,} values")
-        collections = [value for value in level if isinstance(value, dict | list)]
-        if not collections:
-            return
-
-        # The next level holds the lists' items, and the mappings' keys and values.
-        level = []
-        for collection in collections:
-            level.extend(collection)
-            if isinstance(collection, dict):
-                level.extend(collection.values())
-    raise YamlLimitError(f"it is nested more deeply than the limit of {MAX_DEPTH} levels")
-
-
 def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
     """Pass the events on, and raise YamlLimitError as soon as the expanded document exceeds a limit.
 

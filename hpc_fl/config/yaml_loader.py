@@ -13,11 +13,13 @@ from typing import Annotated, Any, Final
 import yaml
 from pydantic import AfterValidator, BeforeValidator
 
-from hpc_fl.config.yaml_limits import bounded_events
+from hpc_fl.config.yaml_limits import YamlLimitError, bounded_events
 
-_EXPONENT: Final = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+\Z")
+EXPONENT: Final = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+\Z")
 _LONGEST_NUMBER: Final = 1000
 """A longer scalar is text, because converting it to an integer would take quadratic time."""
+_MOST_LONG_KEYS: Final = 1000
+"""Integers of over 60 bits can all have one hash, so a mapping with more such keys takes quadratic time."""
 
 
 class NumberWithText(float):
@@ -62,6 +64,14 @@ class _Loader(yaml.SafeLoader):
                 lines[key.tag, key.value] = line
         return node
 
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        if isinstance(node, yaml.MappingNode):  # A tag may call any node a mapping.
+            self.flatten_mapping(node)
+            integers = [self.construct_object(key) for key, _ in node.value if key.tag.endswith(":int")]
+            if sum(integer.bit_length() > 60 for integer in integers) > _MOST_LONG_KEYS:
+                raise YamlLimitError(f"a mapping has more than {_MOST_LONG_KEYS:,} keys of over 60 bits")
+        return super().construct_mapping(node, deep)
+
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             if node.tag.endswith(":int") and len(self.construct_scalar(node)) > _LONGEST_NUMBER:  # type: ignore[arg-type]
@@ -79,7 +89,12 @@ def _construct_number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> NumberWithTe
     return number
 
 
-_Loader.add_implicit_resolver("!written", _EXPONENT, list("-+.0123456789"))
+def resolve_exponents(kind: Any) -> None:
+    """Let a loader's or a dumper's class take ``1e-4`` without quotes for a number."""
+    kind.add_implicit_resolver("!written", EXPONENT, list("-+.0123456789"))
+
+
+resolve_exponents(_Loader)
 _Loader.add_constructor("!written", _construct_number)
 
 
@@ -92,17 +107,18 @@ def read_value(text: str, repeated_key: Callable[[str], object] = lambda _: None
     return _Loader(text, repeated_key).get_single_data()
 
 
-def _to_plain_floats(value: Any) -> Any:
+def convert_exponents(value: Any, convert: Callable[[NumberWithText], object]) -> Any:
+    """Return ``value`` with the result of ``convert`` in place of each number written as ``1e-4``."""
     if isinstance(value, dict):
-        return {key: _to_plain_floats(inner) for key, inner in value.items()}
-    if isinstance(value, list):
-        return [_to_plain_floats(inner) for inner in value]
-    return float(value) if isinstance(value, NumberWithText) else value
+        return dict(convert_exponents(item, convert) for item in value.items())
+    if type(value) in (list, tuple, set):
+        return type(value)(convert_exponents(inner, convert) for inner in value)
+    return convert(value) if isinstance(value, NumberWithText) else value
 
 
 Text = Annotated[
     str, BeforeValidator(lambda value: value.text if isinstance(value, NumberWithText) else value)
 ]
 """A string field that also accepts text that looks like a number, such as ``1e5``."""
-AnyValue = Annotated[Any, AfterValidator(_to_plain_floats)]
+AnyValue = Annotated[Any, AfterValidator(lambda value: convert_exponents(value, float))]
 """A field of any type, for the arguments of a user's function or of a torch class."""

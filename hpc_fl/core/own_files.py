@@ -19,7 +19,7 @@ RUN_FILES: Final = (
     "student.safetensors", "report.html", "curves.png", "topology.json", "trace.json", "trace-[0-9]*.json",
     "preparation.json", "preparation-*.json", "privacy.json", "privacy.*.json", "privacy-*.json",
     "releases.txt", "elastic.json", "mlflow.txt", "wandb.txt", "site.jsonl", "shared-scores-*.txt",
-    "sites/*/site.jsonl", "sites/*/report.html",
+    "sites/*/site.jsonl", "sites/*/report.html", "config.lock.yaml",
 )  # fmt: skip
 """Patterns of the files that a run, or a later resume of it, may replace in its folder."""
 OTHER_WEIGHTS: Final = ("model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")

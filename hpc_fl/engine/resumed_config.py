@@ -14,6 +14,7 @@ from hpc_fl.config.schema import Parallel
 from hpc_fl.config.scopes import leaves
 from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.config.values import as_stored_through_json, same_value
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
 from hpc_fl.errors import ConfigError, few
@@ -51,6 +52,8 @@ def config_for_resume(
     if not folder.holds_run():
         return config
     kept = folder.kept_config()
+    if edited := folder.edited_config():
+        config = make_config(_with_stored_values(config, edited))
     stored_given = tuple(folder.facts()[GIVEN])
     now_named = [key for key in stored_given if key not in given and _names_function_now(key, config, kept)]
     if tuple(key for key in stored_given if key not in now_named) != tuple(given):
@@ -60,7 +63,24 @@ def config_for_resume(
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
 
-    stored = kept.model_dump(mode="json")
+    try:
+        if edited:  # The edit must be allowed even where this start sets the key too.
+            _resolve(folder, edited, kept, now_named, own_callbacks=own_callbacks)
+    except ConfigError as error:
+        raise ConfigError(
+            f"{error}. This value is an edit to {folder.config}; {folder.config_lock.name} has the original"
+        ) from error
+    resumed, warnings = _resolve(folder, config, kept, now_named, own_callbacks=own_callbacks)
+    for warning in warnings:
+        logger.warning(warning)
+    return resumed
+
+
+def _resolve(
+    folder: RunDir, config: Config, kept: Config, now_named: Sequence[str], *, own_callbacks: bool
+) -> tuple[Config, list[str]]:
+    """Return the configuration that continues ``kept`` under ``config``, and the warnings about it."""
+    stored = kept.tree()
     requested = _with_stored_values(config, kept)
     if now_named:
         _adopt_functions(stored, requested, now_named)
@@ -98,13 +118,15 @@ def config_for_resume(
     if kept.data.local or has_named_parties or counts_parties(config):
         requested["parties"] = stored["parties"]
 
+    if folder.began_through_json():
+        requested = as_stored_through_json(requested, stored)
     _require_same_result(folder, stored, requested)
-    resumed = make_config(requested)
+    warnings = []
     if unchanged:
-        logger.warning("the run in %s keeps what this start does not set: %s", folder.path, few(unchanged))
+        warnings.append(f"the run in {folder.path} keeps what this start does not set: {few(unchanged)}")
     if feedback_warning:
-        logger.warning(recorded(f"exchange.error_feedback: the run in {folder.path} {feedback_warning}"))
-    return resumed
+        warnings.append(recorded(f"exchange.error_feedback: the run in {folder.path} {feedback_warning}"))
+    return make_config(requested), warnings
 
 
 def _names_function_now(key: str, config: Config, kept: Config) -> bool:
@@ -135,14 +157,14 @@ def changeable_on_resume(key: str) -> bool:
 def settings_for_job(folder: RunDir, config: Config) -> str:
     """Return the settings file of a later job. It sets every key, so it needs the stored values."""
     if folder.holds_run():
-        config = make_config(_with_stored_values(config, folder.kept_config()))
+        config = make_config(_with_stored_values(config, folder.edited_config() or folder.kept_config()))
     return dump_settings(config)
 
 
 def _with_stored_values(config: Config, kept: Config) -> dict[str, Any]:
     """Return the nested keys of ``config``, with the value of ``kept`` for each that the user has not set."""
-    requested = config.model_dump(mode="json")
-    stored = kept.model_dump(mode="json")
+    requested = config.tree()
+    stored = kept.tree()
     filled: dict[str, Any] = _filled(config, requested, stored)
     filled |= {key: stored[key] for key in unset_division(config)}
     filled |= {key: requested[key] for key in _OF_THIS_START}
@@ -174,7 +196,7 @@ def _filled(value: object, requested: Any, stored: Any) -> Any:
 
 def _data_of_site(config: Config, filled: dict[str, Any]) -> dict[str, Any]:
     """Return the ``data`` with which a site would read. They are its own, and get no stored values."""
-    data = config.data.model_dump(mode="json")
+    data = config.data.tree()
     data["online"] = filled["online"]  # Rank 0 decides this for all sites.
     for key, value in _ONCE_FIXED_DATA.items():
         if key in data and filled.get(key) == value:
@@ -184,7 +206,7 @@ def _data_of_site(config: Config, filled: dict[str, Any]) -> dict[str, Any]:
 
 def _kept_choices(config: Config, filled: dict[str, Any]) -> list[str]:
     """Return the stored settings in ``filled`` that a user may have left out in order to change them."""
-    asked = config.model_dump(mode="json")
+    asked = config.tree()
     sections = ["rounds", "max_failed_rounds", "stop", "accept", "checkpoint", "trace"]
     if not config.data.local:  # Otherwise each site's own settings replace the stored ones.
         sections.append("telemetry")
@@ -218,7 +240,7 @@ def _require_same_result(folder: RunDir, stored: dict[str, Any], requested: dict
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
     for key, values in fixed.items():
-        if values[0] != values[1]:  # The stored value, and the requested one.
+        if not same_value(*values):  # The stored value, and the requested one.
             where, was, new = _first_difference(key, *values)
             raise ConfigError(
                 f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
@@ -257,8 +279,9 @@ def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
     """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
     # Sections with different names are different components, and are reported whole.
     if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
-        key = next(key for key in was | new if was.get(key) != new.get(key))
-        return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
+        for key in was | new:
+            if not same_value(was.get(key), new.get(key)):
+                return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
     return path, was, new
 
 

@@ -5,6 +5,7 @@
     runs/digits-20261120-093000/
         config.yaml  versions.json  metrics.jsonl  events.jsonl  report.html  curves.png  trace.json
         model.safetensors  hpc_fl-files.json  topology.json  checkpoints/round-00000010/...  tensorboard/
+        config.lock.yaml      (config.yaml as the run wrote it, against which an edit is checked)
         config.json  generation_config.json  or  adapter/     (for a model of transformers or PEFT)
 """
 
@@ -32,6 +33,7 @@ from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.stored import upgrade_config
+from hpc_fl.config.yaml_loader import convert_exponents
 from hpc_fl.core.filesystem import is_shared_folder, make_private_folder
 from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.own_files import MODEL_RECORD, OTHER_WEIGHTS, RUN_FILES, is_run_folder
@@ -40,6 +42,8 @@ from hpc_fl.core.versions import public_command, versions
 from hpc_fl.errors import ConfigError, HpcFlError, few
 
 _MODEL_GUARD: Final = "model_guard"
+_KEEPS_VALUES_SINCE: Final = 16
+"""The first format whose configuration has every value as it was written."""
 
 GIVEN: Final = "given"
 """The key in versions.json that lists the objects ("model", "data") passed to the run from Python."""
@@ -62,6 +66,7 @@ class RunDir:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.config = path / "config.yaml"
+        self.config_lock = path / "config.lock.yaml"
         self.versions = path / "versions.json"
         self.metrics = path / "metrics.jsonl"
         self.topology = path / "topology.json"
@@ -134,7 +139,7 @@ class RunDir:
             patterns.append("scores.csv")
         taken = {str(path.relative_to(self.path)) for pattern in patterns for path in self.path.glob(pattern)}
         if is_run_folder(self.path):  # A kill has ended a run before it had its configuration.
-            taken.discard(self.versions.name)
+            taken -= {self.versions.name, self.config_lock.name}
         with suppress(ConfigError):  # A worker that joins may have a copy of the ticket in its folder.
             if TICKET_FILE in taken and Ticket.read(self.path):
                 taken.remove(TICKET_FILE)
@@ -170,27 +175,51 @@ class RunDir:
         files = (self.metrics, self.config, self.checkpoints)
         return next(file.stat().st_mtime for file in files if file.exists())
 
+    @property
+    def trained_config(self) -> Path:
+        """The file with the configuration that the run has trained with. Older runs have only config.yaml."""
+        return self.config_lock if os.access(self.config_lock, os.F_OK) else self.config
+
     def kept_config(self) -> Config:
-        """Load the run's stored configuration, which must set every key: defaults are not filled in.
+        """Load the configuration with which the run has trained, whatever was typed into config.yaml since.
 
         Raises:
-            ConfigError: If config.yaml is missing, damaged or truncated.
+            ConfigError: If its file is missing, damaged or truncated.
         """
+        return self._load_config(self.trained_config)
+
+    def edited_config(self) -> Config | None:
+        """Load config.yaml, if it was edited since the run wrote it. Raises ConfigError if it is damaged."""
+        with suppress(OSError):
+            if self.config.read_bytes() == self.trained_config.read_bytes():
+                return None
+        return self._load_config(self.config)
+
+    def began_through_json(self) -> bool:
+        """Return whether the run began in a release that passed its configuration through JSON."""
+        first_format = self.facts().get("format", 3)
+        return isinstance(first_format, int) and first_format < _KEEPS_VALUES_SINCE
+
+    def _load_config(self, file: Path) -> Config:
+        """Load a stored configuration, which must set every key: defaults are not filled in."""
         try:
-            tree = read_yaml(self.config)
+            tree = read_yaml(file)
             since = FORMAT if "format" in tree else infer_format(self.facts())
-            config = make_config(upgrade_config(tree, self.config, since))
+            if tree.get("format", since) in range(_KEEPS_VALUES_SINCE):
+                # These releases wrote every number with a point, and text such as "1e5" without its quotes.
+                tree = convert_exponents(tree, lambda number: number.text)
+            config = make_config(upgrade_config(tree, file, since))
         except ConfigError as error:
             reasons = "; ".join(str(error).splitlines())
             raise ConfigError(f"the run in {self.path} cannot be resumed: {reasons}") from error
 
-        ends_with_newline = yaml_text(self.config).endswith("\n")
+        ends_with_newline = yaml_text(file).endswith("\n")
         missing = ", ".join(_unset_keys(config))
         if not missing and not ends_with_newline:
             missing = "the end of its last line"
         if missing:
             raise ConfigError(
-                f"{self.config}: it lacks {missing}, and resuming needs every stored key; restore the file "
+                f"{file}: it lacks {missing}, and resuming needs every stored key; restore the file "
                 "from a copy, write into it what is missing, or start a new run"
             )
         return config
@@ -264,7 +293,9 @@ class RunDir:
                 replace_durably(self.path / MODEL_RECORD, b"{}\n")
             # Write config.yaml last, so that its presence implies versions.json even after a kill.
             replace_durably(self.versions, json.dumps(metadata, indent=2).encode())
-            replace_durably(self.config, _config_text(config, facts).encode())
+            text = _config_text(config, facts).encode()
+            replace_durably(self.config_lock, text)
+            replace_durably(self.config, text)
         except OSError as error:
             raise _unwritable(self.path, error) from error
 

@@ -14,6 +14,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.config.options import CHOICES, EXACT, PARAMETERS, UNRESTRICTED
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom, Named, Section
+from hpc_fl.config.values import yaml_values
 
 _OWNERS: Final = {key: option for option, keys in PARAMETERS.items() for key in keys}
 """For each key that only tunes an option, that option."""
@@ -38,7 +39,7 @@ def show(value: object) -> str:
     if isinstance(value, Named):
         return repr(value.name)
     if isinstance(value, Section):
-        return str(value.model_dump(mode="json", exclude_unset=True))
+        return str(yaml_values(value.model_dump(exclude_unset=True)))
     if value is None or isinstance(value, bool):
         return "null" if value is None else str(value).lower()
     return repr(list(value) if isinstance(value, tuple) else value)

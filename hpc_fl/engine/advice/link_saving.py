@@ -92,7 +92,7 @@ class _Estimate:
         """Return a sentence that names the first candidate settings which save enough."""
         for settings in self._candidates():
             try:
-                share = self._share(apply_overrides(self.context.config.model_dump(mode="json"), settings))
+                share = self._share(apply_overrides(self.context.config.tree(), settings))
             except ConfigError:  # The run's other options rule these settings out.
                 continue
             if share <= MOST_SHARE:

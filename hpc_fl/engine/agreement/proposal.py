@@ -7,9 +7,12 @@ import logging
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+from yaml import YAMLError
 
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.gate import declare
@@ -17,11 +20,15 @@ from hpc_fl.comm.gate.declaration import worker_of
 from hpc_fl.comm.gate.kinds.policy import CONFIGURATION
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.yaml_limits import MAX_SIZE, YamlLimitError, check_tree
+from hpc_fl.config.values import read_written, write_yaml
+from hpc_fl.config.yaml_limits import MAX_SIZE
+from hpc_fl.config.yaml_loader import read_value
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir, choose_folder
 from hpc_fl.errors import ConfigError
+
+_LONGEST_PROBLEM: Final = 400
 
 
 class Proposal(NamedTuple):
@@ -33,7 +40,7 @@ class Proposal(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the message for :func:`share_proposal`."""
-        return json.dumps(self).encode()
+        return json.dumps([self.path, write_yaml(self.offered), write_yaml(self.requested)]).encode()
 
 
 @dataclass(frozen=True)
@@ -80,7 +87,7 @@ class Application:
             if any_data and folder.config.exists():
                 chosen = chosen.model_copy(update={"data": folder.kept_config().data})
             chosen = config_for_resume(folder, chosen, self.given, own_callbacks=self.own_callbacks)
-        trees = (config.model_dump(mode="json") for config in (chosen, self.config))
+        trees = (config.tree() for config in (chosen, self.config))
         return folder, Proposal(str(folder.path.absolute()), *trees)
 
     def own_folder(self, proposal: Proposal, config: Config) -> Path:
@@ -101,16 +108,17 @@ def share_proposal(transport: Transport, proposal: bytes | None, *, limited: boo
     Only a rank with local data is ``limited``: other ranks share one user, who may build any configuration.
     """
     limit = 2 * MAX_SIZE if limited else None
+    read = read_value if limited else read_written
     try:
         match json.loads(broadcast_bytes(declare(transport, CONFIGURATION), proposal, limit=limit)):
-            case [str(path), dict(offered), dict(requested)] if "\0" not in path:
-                if limited:
-                    for tree in (offered, requested):
-                        check_tree(tree)
-                return Proposal(path, offered, requested)
+            case [str(path), str(offered), str(requested)] if "\0" not in path:
+                # Parsing is slow, and the two texts of a new run are equal.
+                trees = {text: read(text) for text in {offered, requested}}
+                if all(isinstance(tree, dict) for tree in trees.values()):
+                    return Proposal(path, trees[offered], deepcopy(trees[requested]))
         problem = "it is malformed"
     except RecursionError:
         problem = "it is nested too deeply"
-    except (OverflowError, ValueError, YamlLimitError) as error:
-        problem = str(error)
+    except (OverflowError, ValueError, YAMLError) as error:
+        problem = " ".join(str(error).split())[:_LONGEST_PROBLEM]
     raise ConfigError(f"the configuration of the lead (rank 0) cannot be read: {problem}; correct it there")

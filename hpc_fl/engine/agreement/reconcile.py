@@ -8,6 +8,7 @@ from typing import Any
 
 from hpc_fl.config import Config
 from hpc_fl.config.scopes import Scope, leaves, put, scope_of
+from hpc_fl.config.values import same_value
 from hpc_fl.engine.agreement.conflict import Conflict
 from hpc_fl.engine.agreement.privacy_requests import weakened_requests
 from hpc_fl.errors import few
@@ -44,8 +45,8 @@ def with_rank_zero(
         local: The configuration with which this rank was started.
         use_own_files: Under ``data.local``, replaces the files that rank 0's leaves name by the site's own.
     """
-    tree = offered.model_dump(mode="json")
-    own_tree = local.model_dump(mode="json")
+    tree = offered.tree()
+    own_tree = local.tree()
     values = leaves(tree)  # The settings by dotted key.
     chosen = leaves(own_tree)
     result = Reconciled(tree, chosen, [*weakened_requests(local, offered)])
@@ -77,7 +78,7 @@ def differing_keys(settings: Mapping[str, Any], other: Mapping[str, Any]) -> lis
     """Return the keys of ``settings`` that differ in ``other``, without those of a replaced component."""
     # All dotted prefixes of the other's keys. A setting differs if ``other`` has a section there.
     sections = {key.rsplit(".", depth)[0] for key in other for depth in range(1, key.count(".") + 1)}
-    differing = [key for key, value in settings.items() if other.get(key) != value or key in sections]
+    differing = [key for key in settings if not same_value(other.get(key), settings[key]) or key in sections]
     # If a component's name differs, that key stands for all keys of its section.
     renamed = tuple(key.removesuffix("name") for key in differing if key.endswith(".name"))
     return [key for key in differing if key.endswith(".name") or not key.startswith(renamed)]

@@ -94,7 +94,7 @@ def with_training(
 
 def with_exchange(config: Config, **keys: object) -> Config:
     """Return the configuration with these keys of ``exchange``, or raise ConfigError if it is not valid."""
-    tree = config.model_dump(mode="json")
+    tree = config.tree()
     tree["exchange"] |= keys
     return make_config(tree)
 

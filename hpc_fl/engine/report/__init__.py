@@ -48,14 +48,16 @@ def write_report(run_dir: Path) -> Path:
     return write(run_dir)
 
 
-def import_plots() -> None:
+def import_plots() -> Thread:
     """Import matplotlib in a background thread, so that the final report need not wait for it."""
 
     def load() -> None:
         with suppress(HpcFlError):  # write_report says what is missing
             import_module("hpc_fl.engine.report.html")
 
-    Thread(target=load, name="matplotlib", daemon=True).start()
+    thread = Thread(target=load, name="matplotlib", daemon=True)
+    thread.start()
+    return thread
 
 
 class FinalReport:
@@ -64,7 +66,11 @@ class FinalReport:
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self._plots: Future[Plots] | None = None
-        import_plots()
+        self._import = import_plots()
+
+    def close(self) -> None:
+        """Wait for the import, which would otherwise outlive a run that has failed early."""
+        self._import.join()
 
     @contextmanager
     def drawing(self) -> Iterator[None]:

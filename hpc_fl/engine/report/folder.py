@@ -280,7 +280,7 @@ def read_run(run_dir: Path) -> RunRecords:
     history = History(validated(metrics))
     if not history.last:
         raise HpcFlError(f"{metrics} holds no finished round yet; report again after the first round")
-    config = _text_or_none(folder.config)
+    config = _text_or_none(folder.trained_config)
     versions = _text_or_none(folder.versions)
     records = JsonlFile(metrics, history.totals.rounds)
     run = RunRecords(run_dir, records, read_events(run_dir), config, versions, _read_graph(folder.topology))

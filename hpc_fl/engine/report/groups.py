@@ -14,6 +14,7 @@ from statistics import fmean, stdev
 from typing import Any, Final, NamedTuple
 
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
+from hpc_fl.config.values import write_value
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE
 from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.engine.report.folder import RunRecords, read_run
@@ -380,6 +381,13 @@ def _settings(run: RunRecords) -> dict[str, str]:
     return {key: value for key, value in flat.items() if key.partition(".")[0] not in _IGNORED_KEYS}
 
 
+def _format_value(value: Any) -> str:
+    try:
+        return json.dumps(value)
+    except TypeError:  # Only YAML has dates, sets and bytes.
+        return write_value(value)
+
+
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in tree.items():
         if isinstance(value, dict) and is_four_bits(value):
@@ -389,4 +397,4 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, s
         else:
             # A component is identified by its name: exchange.codec=topk, as on the command line.
             named = prefix.removesuffix(".") if key == "name" and prefix else f"{prefix}{key}"
-            yield named, value if isinstance(value, str) else json.dumps(value, default=str)
+            yield named, value if isinstance(value, str) else _format_value(value)

@@ -17,6 +17,7 @@ from hpc_fl.comm.launch.job_notes import (
 )
 from hpc_fl.config import Config
 from hpc_fl.config.scopes import leaves
+from hpc_fl.config.values import write_yaml
 from hpc_fl.engine.resumed_config import changeable_on_resume
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError
@@ -64,7 +65,7 @@ def run_in_job(
 
 def _folder_of_call(job: Path, config: Config) -> Path:
     """Return the folder for these settings. The first run of its kind keeps it under more ``rounds``."""
-    values = leaves(config.model_dump(mode="json"))
+    values = leaves(config.tree())
     kind = _digest({key: value for key, value in values.items() if not changeable_on_resume(key)})
     name = f"run-{kind}-{_digest(values)}"
     _CALLS_SO_FAR[name] += 1
@@ -102,4 +103,4 @@ def _require_no_abandoned_run(job: Path) -> None:
 
 
 def _digest(values: Mapping[str, object]) -> str:
-    return blake2b(repr(values).encode(), digest_size=4).hexdigest()
+    return blake2b(write_yaml(values).encode(), digest_size=4).hexdigest()

@@ -26,6 +26,7 @@ from hpc_fl.comm.torch.addresses import is_loopback
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_recoverable
+from hpc_fl.config.load import pack_sections
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data import Dataset
 from hpc_fl.elastic.loop import Attempt, run_elastic
@@ -90,7 +91,7 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
         facts |= model_facts(config, worker.opened, request.model, joins=ticket.slot is None)
     import_for_rank_zero(config)
     # Other sites get copies of the ticket, so it must not hold this site's paths.
-    worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
+    worker.ticket = replace(ticket, config=None if config.data.local else pack_sections(config))
     saved = 0  # The round of this host's newest checkpoint.
     if request.resume and not config.data.local:
         saved = newest_checkpoint(config, request.run_dir)

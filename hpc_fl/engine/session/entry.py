@@ -15,6 +15,7 @@ from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.functions import search_first
+from hpc_fl.config.load import unpack_sections
 from hpc_fl.data import DataLike
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
@@ -116,7 +117,7 @@ def train(
     """
     ticket = _ticket(join, spare=spare)
     if config is None and ticket and ticket.config:
-        config = make_config(ticket.settings(has_policy=policy is not None))
+        config = make_config(unpack_sections(ticket.settings(has_policy=policy is not None)))
     elastic = elastic or join is not None
     config = with_arguments(config or load_config(), local, evaluate, loss, elastic=elastic)
     search_first(config.pythonpath)

@@ -136,7 +136,7 @@ class Session:
         self._stored_warnings: set[str] = set()
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
-        given = tuple(name for name, supplied in objects.items() if supplied is not None)
+        given = self._given = tuple(name for name, supplied in objects.items() if supplied is not None)
         self._callbacks = tuple(callbacks)
         application = Application(
             config, transport, run_dir, resume, given, held, own_callbacks=bool(self._callbacks)
@@ -239,7 +239,8 @@ class Session:
             report = FinalReport(self._folder.path)
 
         cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
-        with self._recorder, closing(self.parties), cudnn:
+        importing = nullcontext() if report is None else closing(report)
+        with importing, self._recorder, closing(self.parties), cudnn:
             self._emit_beginning()
             end_set_up(transport)
             self._running = True
@@ -556,7 +557,7 @@ class Session:
         monitor = self.federation.monitor if config.evaluate.monitor else None
         self._recorder.emit(
             RunStarted(
-                config.name,
+                config.title(data_from_python="data" in self._given),
                 self._folder.path,
                 size,
                 config.parties,

@@ -13,6 +13,7 @@ from torch import nn
 
 from hpc_fl.checkpoint import layout
 from hpc_fl.config import Config
+from hpc_fl.config.values import write_value
 from hpc_fl.data import DataLike, Dataset
 from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.engine.addons.run_hooks import run_hooks
@@ -51,7 +52,7 @@ def opens_same_data(asked: Config, agreed: Config, before: ResumeInfo) -> bool:
 
 def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str, object]:
     """Return the settings that all workers must share, by a name for messages."""
-    tree = config.model_dump(mode="json")
+    tree = config.tree()
     private = {"data", "parties", *run_hooks().own_keys(tree)} if config.data.local else set()
     settings = _leaves(tree, "", _OF_THE_HOST | private)
     sources = {
@@ -66,7 +67,8 @@ def _leaves(tree: Mapping[str, Any], prefix: str, skipped: frozenset[str]) -> It
     for key, value in tree.items():
         if (name := f"{prefix}{key}") in skipped:
             continue
-        yield name, value.get("name", "set") if isinstance(value, dict) else value
+        shown = value.get("name", "set") if isinstance(value, dict) else value
+        yield name, shown if isinstance(shown, str | int | None) else write_value(shown)  # Facts are JSON.
         if isinstance(value, dict):
             yield from _leaves(value, f"{name}.", skipped)
 

@@ -30,8 +30,8 @@ def require_same_reading(first: RunDir, own: RunDir, config: Config) -> None:
         own.path.resolve() == first.path.resolve() and original.train != current.train
     ):
         return
-    original_values = original.model_dump(mode="json")
-    current_values = current.model_dump(mode="json")
+    original_values = original.tree()
+    current_values = current.tree()
     if key := next((key for key in _FIXED if original_values[key] != current_values[key]), None):
         raise ConfigError(
             f"data.{key}: got {current_values[key]!r}, but this site began the run in {own.path} with "

@@ -210,7 +210,7 @@ def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None,
         return folder, proposal
 
     # Each rank fills in the withheld keys with its own values.
-    tree = config.model_dump(mode="json")
+    tree = config.tree()
     return folder, Proposal(
         proposal.path,
         *(
@@ -232,7 +232,7 @@ def _with_policy(config: Config, policy: Policy | None) -> Config:
     """Return rank 0's configuration with the settings that its policy fixes, as the run stores them."""
     if policy is None:
         return config
-    tree = config.model_dump(mode="json")
+    tree = config.tree()
     for warning in impose(policy, tree):
         print_and_log(__name__, logging.WARNING, f"warning: {warning}")
     return make_config(tree)

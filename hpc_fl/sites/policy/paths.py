@@ -20,10 +20,10 @@ _WILDCARD: Final = re.compile(r"[*?[]")
 
 
 def strings_in(value: Any) -> Iterator[str]:
-    """Yield the strings in a value of nested lists and mappings, including the keys."""
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list | tuple):
+    """Yield the strings in a value of nested collections, including the keys. Bytes can name a file too."""
+    if isinstance(value, str | bytes):
+        yield os.fsdecode(value)
+    elif isinstance(value, dict | list | tuple | set):
         for inner in value.items() if isinstance(value, dict) else value:
             yield from strings_in(inner)
 

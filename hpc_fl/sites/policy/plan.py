@@ -50,7 +50,7 @@ def describe_plan(
         for index, text in enumerate(texts):
             label = name if index == 0 else ""
             lines.append(f"  {label:8} {text}")
-    title = f"the plan at {site}: run {config.name}, {config.rounds} rounds"
+    title = f"the plan at {site}: run {config.title()}, {config.rounds} rounds"
     # A line feed in one of the lead's names must not begin a forged line of the plan.
     return "\n".join(line.replace("\n", r"\n") for line in (title, *lines))
 

@@ -23,14 +23,14 @@ from hpc_fl.sites.policy.paths import locations_in
 from hpc_fl.sites.policy.settings import FILE_DATA, SiteSettings
 
 DEFAULT_LEAST: Final[int] = Files.model_fields["least"].default
-_DEFAULTS: Final = leaves(RunSchema().model_dump(mode="json"))
+_DEFAULTS: Final = leaves(RunSchema().tree())
 _ABSENT: Final = object()
 _COLUMN_CHOICES: Final = ("data.subject", "data.exclude", "data.features", "data.target", "data.id")
 
 
 def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     """Apply a site's settings to its lead's configuration. Each takes effect, or is a conflict."""
-    tree = offered.model_dump(mode="json")
+    tree = offered.tree()
     lead_values = leaves(tree)
     # Reset the keys on which the lead has no say, and see what the site's settings would make of the rest.
     for key in lead_values:
@@ -44,7 +44,7 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
 
     # The run keeps the lead's values, except for the data and the keys that a site decides.
     chosen = site.chosen(wanted)
-    site_tree = wanted.model_dump(mode="json")
+    site_tree = wanted.tree()
     result = Reconciled(tree | {"data": site_tree["data"]}, chosen, [*weakened_requests(wanted, offered)])
     for key, value in leaves(site_tree).items():
         if scope_of(key) in (Scope.LOCAL, Scope.OWN):

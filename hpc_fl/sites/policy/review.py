@@ -81,9 +81,7 @@ def review(
         return Review(site_config, tuple(conflicts_of(error)))
 
     values = {
-        key: value
-        for key, value in leaves(config.model_dump(mode="json")).items()
-        if key.partition(".")[0] not in given
+        key: value for key, value in leaves(config.tree()).items() if key.partition(".")[0] not in given
     }
     conflicts = reconciled.conflicts
     unchecked = []

@@ -115,7 +115,7 @@ class SiteSettings:
         prefixes += ["data.train.", "data.site."]
         return {
             key: value
-            for key, value in leaves(wanted.model_dump(mode="json")).items()
+            for key, value in leaves(wanted.tree()).items()
             if any(f"{key}.".startswith(prefix) or prefix.startswith(f"{key}.") for prefix in prefixes)
         }
 

@@ -156,4 +156,5 @@ def test_a_stored_512_groups_with_a_new_run(width, block, tmp_path):
     tree = yaml.safe_load(text) | {"format": 14, "seed": 99}
     tree["exchange"]["codec"]["block"] = 512
     (old / "config.yaml").write_text(yaml.safe_dump(tree))
+    (old / "config.lock.yaml").unlink()
     assert [len(group.runs) for group in read_groups([tmp_path / "new", old])] == [2]

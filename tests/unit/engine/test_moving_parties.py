@@ -166,6 +166,7 @@ def test_a_run_of_an_earlier_release_stays_at_home(tmp_path):
     stored = yaml.safe_load((tmp_path / "config.yaml").read_text()) | {"format": 7}
     del stored["comm"]["move_parties"]
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
+    (tmp_path / "config.lock.yaml").unlink()
     for rounds in (2, 3):
         assert train(tmp_path, rounds=rounds)[0] == "home ranks (comm.move_parties is false)"
 

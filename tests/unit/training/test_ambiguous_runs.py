@@ -127,6 +127,7 @@ def test_a_stored_run_keeps_the_loss_and_the_batches_that_were_guessed(tmp_path,
     settings = (stored / "config.yaml").read_text().replace(f"loss: {loss}", "loss: auto")
     settings = re.sub(r"^format: \d+", "format: 14", settings.replace("batches: converted", "batches: null"))
     (stored / "config.yaml").write_text(settings)
+    (stored / "config.lock.yaml").unlink()
     facts = json.loads((stored / "versions.json").read_text())
     (stored / "versions.json").write_text(json.dumps(facts | {"format": 14}))
 

@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.agreement.agree import agree
-from hpc_fl.engine.agreement.proposal import Application
+from hpc_fl.engine.agreement.proposal import Application, Proposal
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session import Result
 from hpc_fl.errors import ConfigError, DataError, PrivacyError
@@ -105,8 +105,8 @@ def test_a_site_writes_under_its_own_runs_whatever_folder_the_lead_names(tmp_pat
             return agree(
                 Application(settings.start_config(), transport, **options), SiteRules(None, settings)
             )
-        tree = study().model_dump(mode="json")
-        broadcast_bytes(transport, json.dumps([path, tree, tree]).encode())
+        tree = study().tree()
+        broadcast_bytes(transport, Proposal(path, tree, tree).encode())
         allgather_json(transport, {})
         return None
 
@@ -120,10 +120,10 @@ def test_a_site_writes_under_its_own_runs_whatever_folder_the_lead_names(tmp_pat
     ("sent", "problem"),
     [
         (lambda: b"[" * 100_000, "nested too deeply"),
-        (lambda: b'["run", {"name": %s%s}, {}]' % (b"[" * 64, b"]" * 64), "limit of 64 levels"),
-        (lambda: json.dumps(["run", {}, {"name": [0] * 200_000}]).encode(), "200,000 values"),
+        (lambda: b'["run", "name: %s%s", "{}"]' % (b"[" * 64, b"]" * 64), "limit of 64 levels"),
+        (lambda: json.dumps(["run", "{}", f"name: {[0] * 200_000}"]).encode(), "200,000 values"),
         (lambda: bytes(17 << 20), "the limit is 16,777,216"),
-        (lambda: b'["run", 3, {}]', "malformed"),
+        (lambda: b'["run", "3", "{}"]', "malformed"),
         (lambda: b"\xff", "decode"),
     ],
 )
