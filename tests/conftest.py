@@ -19,6 +19,7 @@ from support.device_selection import hide_gpus, only_device_tests
 from support.real_libraries import install_apart
 from support.released_runs import ReleasedRuns
 from support.silence import only_expected_warnings
+from support.threads import no_thread_left
 
 from hpc_fl.comm.launch.mpirun import find_mpirun
 from hpc_fl.comm.launchers import launched
@@ -246,6 +247,13 @@ def forked(_fork_server):
     """Let the Python programs that this module's tests start skip their imports: see fork_server.py."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fork_server.VARIABLE, _fork_server)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _all_threads_end():
+    """Fail a test that leaves a thread running. By its name, this is the last fixture to be torn down."""
+    with no_thread_left():
         yield
 
 

@@ -77,7 +77,12 @@ def survive(monkeypatch):
     def run(size, work, deaths):
         def rank(transport):
             world.begin(transport)
-            return work(transport)
+            try:
+                return work(transport)
+            finally:  # The thread would end with a real rank's process.
+                if world._Current.world is not None:
+                    for engine in world._Current.world.engines.values():
+                        engine.abandon()
 
         return on_dying_ranks(size, rank, deaths)
 
