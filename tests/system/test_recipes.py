@@ -29,7 +29,7 @@ from functools import partial
 
 class Stop(hpc_fl.Callback):
     def after_evaluation(self, scores):
-        os.kill(os.getpid(), signal.SIGUSR1)
+        signal.raise_signal(signal.SIGUSR1)
 
 hpc_fl.train = partial(hpc_fl.train, callbacks=[Stop()])
 """

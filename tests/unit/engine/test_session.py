@@ -1,7 +1,6 @@
 """Complete runs on one rank: their output files, stopping, input validation and resuming."""
 
 import json
-import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -302,7 +301,7 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(tmp_path: Path, signum:
 
     def interrupted() -> Any:
         if session.federation.round == 2:
-            os.kill(os.getpid(), signum)
+            signal.raise_signal(signum)
         return step()
 
     session.federation.train_round = interrupted  # type: ignore[method-assign]

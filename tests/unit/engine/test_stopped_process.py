@@ -1,6 +1,5 @@
 """A signal that stops a run ends its script, and keeps the process from starting another run."""
 
-import os
 import signal
 import sys
 
@@ -23,7 +22,7 @@ class Interrupt(hpc_fl.Callback):
 
 
 def signalled(number, round_=0):
-    return [Interrupt(lambda: os.kill(os.getpid(), number), round_)]
+    return [Interrupt(lambda: signal.raise_signal(number), round_)]
 
 
 def exits_with_75(**arguments):
