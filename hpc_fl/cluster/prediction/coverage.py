@@ -25,10 +25,10 @@ _EXCEPTIONS: Final = ("exchange.codec.personal",)
 def uncounted(config: Config, *, step_is_known: bool) -> list[str]:
     """Return the keys that differ from their defaults and are not in the cost model, such as any new key."""
     known = (*_FREE, *_COUNTED, *(_IN_A_STEP if step_is_known else ()))
-    given = dict(_flattened(config.model_dump(mode="json")))
+    given = dict(_flattened(config.tree()))
     # A secure sum brings keys of its own, whose defaults are part of its cost.
     chosen: dict[str, Any] = {"secure": {} if config.exchange.secure else None}
-    defaults = dict(_flattened(make_config({"exchange": chosen}).model_dump(mode="json")))
+    defaults = dict(_flattened(make_config({"exchange": chosen}).tree()))
     # A key that the defaults lack, such as another component's option, counts only if it is switched on.
     changed = [
         key for key, value in given.items() if value != defaults.get(key) and (value or key in defaults)

@@ -33,7 +33,7 @@ def describe_step(config: Config, module: nn.Module, samples: Source, sizes: Int
         "the number of trained parameters": sum(param.numel() for param in parameters if param.requires_grad),
         "the dtype of the parameters": ", ".join(sorted({str(param.dtype) for param in parameters})),
     }
-    settings = leaves(config.model_dump(mode="json"))
+    settings = leaves(config.tree())
     sections = tuple(f"{section}." for section in _SETTINGS)
     facts |= {key: value for key, value in settings.items() if f"{key}.".startswith(sections)}
 

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import yaml
 
+from hpc_fl.config.values import write_value
 from hpc_fl.config.yaml_limits import YamlLimitError
-from hpc_fl.config.yaml_loader import NumberWithText, read_value
+from hpc_fl.config.yaml_loader import NumberWithText, convert_exponents, read_value
 from hpc_fl.errors import ConfigError
 
 _RANGE: Final = re.compile(r"(-?\d+)\.\.(-?\d+)")
@@ -61,7 +62,7 @@ def read_sweep(text: str) -> Sweep:
     for values in itertools.product(*axes.values()):
         pairs = list(zip(axes, values, strict=True))
         name = _UNSAFE_IN_NAME.sub("_", ",".join(f"{key}-{_label(value)}" for key, value in pairs))
-        settings = tuple(f"{key}={_setting(value)}" for key, value in pairs)
+        settings = tuple(f"{key}={write_value(value)}" for key, value in pairs)
         tasks.append(SweepTask(name[:_NAME_LENGTH], settings))
     return Sweep(tuple(tasks), int(limits[0]) if limits else None)
 
@@ -94,7 +95,7 @@ def _parse_axis(word: str) -> tuple[str, list[Any]]:
             ) from error
     if not values:
         raise ConfigError(f"--array: {key}: {text!r} has no values; a range goes up, as in 0..4")
-    if len({json.dumps(value) for value in values}) < len(values):
+    if len({write_value(convert_exponents(value, float)) for value in values}) < len(values):
         raise ConfigError(
             f"--array: {key}: {text!r} has a value twice, which would be the same run; give each once"
         )
@@ -102,9 +103,9 @@ def _parse_axis(word: str) -> tuple[str, list[Any]]:
 
 
 def _label(value: Any) -> str:
-    return value if isinstance(value, str) else _setting(value)
-
-
-def _setting(value: Any) -> str:
-    """Format a value as one line of YAML."""
-    return value.text if isinstance(value, NumberWithText) else json.dumps(value)
+    if isinstance(value, NumberWithText):
+        return value.text
+    try:
+        return value if isinstance(value, str) else json.dumps(value)
+    except TypeError:  # Only YAML has dates, sets and bytes.
+        return write_value(value)

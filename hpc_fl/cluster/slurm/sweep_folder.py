@@ -1,6 +1,5 @@
 """Finds a sweep's runs in its folder by their settings, and says which of them have work left."""
 
-import json
 import logging
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -9,8 +8,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-
-import yaml
 
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.script import SETTINGS
@@ -22,6 +19,7 @@ from hpc_fl.config.data import DIVISION, Files, Npz, unset_division
 from hpc_fl.config.load import apply_overrides, dump_settings, parse_override, parse_yaml, yaml_text
 from hpc_fl.config.overrides import is_bare_name, overridden
 from hpc_fl.config.scopes import leaves
+from hpc_fl.config.values import as_stored_through_json, same_value, through_json, write_value, write_yaml
 from hpc_fl.core.own_files import is_run_folder
 from hpc_fl.engine.resumed_config import changeable_on_resume, settings_for_job
 from hpc_fl.engine.rundir import SWEEP_RUNS, RunDir
@@ -72,12 +70,15 @@ class _StoredRun:
         else:
             self.text = yaml_text(path / SETTINGS)
         self.tree = parse_yaml(self.text, path / SETTINGS)
-        if self.resolved is not None and self.resolved.rounds > self.tree.get("rounds", 0):
-            self.tree["rounds"] = self.resolved.rounds  # The user has extended this run by itself.
-            self.text = yaml.safe_dump(self.tree, sort_keys=False)
+        latest = self.resolved and (run.edited_config() or self.resolved)
+        if latest is not None and latest.rounds > self.tree.get("rounds", 0):
+            self.tree["rounds"] = latest.rounds  # The user has extended this run by itself.
+            self.text = write_yaml(self.tree)
         submitted = make_config(self.tree)
         self.values = _values(submitted)
         self.default_keys = self._default_keys(submitted)
+        lacks_format_16 = "reset_attributes" not in submitted.training.model_fields_set
+        self._is_from_json = run.began_through_json() if run.versions.exists() else lacks_format_16
         if _RATE in self.default_keys and self.resolved is not None:
             self.values[_RATE] = self.resolved.training.optimizer.lr
 
@@ -93,7 +94,7 @@ class _StoredRun:
 
     @cached_property
     def _resolved_values(self) -> dict[str, Any]:
-        return {} if self.resolved is None else leaves(self.resolved.model_dump(mode="json"))
+        return {} if self.resolved is None else leaves(self.resolved.tree())
 
     def differences(self, config: Config, values: Mapping[str, Any] | None = None) -> list[str]:
         """Return the keys whose value is neither the submitted one, nor what the run has chosen for it.
@@ -104,7 +105,7 @@ class _StoredRun:
         values = values or _values(config)
         defaults = [key for key in _left_to_default(config) if key in self.default_keys]
         # An argument of the user's function that is None differs from one that is left out.
-        keys = [key for key in {**values, **self.values} if values.get(key, ...) != self.values.get(key, ...)]
+        keys = [key for key in {**values, **self.values} if not self._has(key, values.get(key, ...))]
         return [
             key for key in keys if not _is_under(key, defaults) and not self._has_chosen(key, values.get(key))
         ]
@@ -115,6 +116,12 @@ class _StoredRun:
             (key, value) for key, value in self._resolved_values.items() if self._has_chosen(key, value)
         ]
         return [*self.values.items(), *chosen]
+
+    def _has(self, key: str, value: Any) -> bool:
+        submitted = self.values.get(key, ...)
+        if same_value(value, submitted):
+            return True
+        return self._is_from_json and same_value(as_stored_through_json(value, submitted), submitted)
 
     def _has_chosen(self, key: str, value: Any) -> bool:
         was_open = self.values.get(key) in (None, "auto")
@@ -176,7 +183,8 @@ def _fingerprint(value: Any) -> Hashable:
         return frozenset(map(_fingerprint, value.values()))
     if isinstance(value, list | tuple | set):
         return frozenset(map(_fingerprint, value))
-    return value if isinstance(value, int | float) else str(value)
+    scalar = through_json(value)  # Older runs have stored this form, and it makes NaN equal itself.
+    return scalar if isinstance(scalar, int | float) else str(scalar)
 
 
 def _left_to_default(config: Config) -> list[str]:
@@ -372,7 +380,7 @@ def _find(config: Config, index: _RunIndex, *, resume: bool) -> _StoredRun | Non
     way_to_continue = "add --resume" if len(similar) == 1 else "--resume its own folder"
     raise ConfigError(
         f"{key}: got {values.get(key)!r}, but the run in {run.path} has {run.values.get(key)!r} and "
-        f"otherwise the same settings; to keep that run, give {key}={json.dumps(run.values.get(key))}, to "
+        f"otherwise the same settings; to keep that run, give {key}={write_value(run.values.get(key))}, to "
         f"change it, {way_to_continue}, and for a second run, put {key} into --array"
     )
 
@@ -408,5 +416,5 @@ def _continued(run: _StoredRun, config: Config, job: slurm.SlurmJob | None) -> S
         logger.warning("the run in %s keeps its release's default, %s=%s", run.path, _RATE, run.values[_RATE])
     if job is None and not finished:
         check_run(folder, continued, resume=True)
-    text = run.text if tree == run.tree else yaml.safe_dump(tree, sort_keys=False)
+    text = run.text if tree == run.tree else write_yaml(tree)
     return SweepRun(run.path.name, continued, text, finished, job)

@@ -72,7 +72,7 @@ class RunParties:
             raise ConfigError(self.why_not_pooled)
         if not self.are_named:
             return {}
-        settings = self.config.model_dump(mode="json")
+        settings = self.config.tree()
         # The user's other functions may read the data's own arguments from ``run_config``.
         arguments = settings["data"].get("args", {}) | {"unpooled_settings": settings}
         function = {"name": f"{__name__}:{pooled.__name__}", "args": arguments}

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from hpc_fl.config import Config
+from hpc_fl.config import Config, dump_config
 from hpc_fl.core.outputs import replace_durably
 from hpc_fl.core.spreadsheets import escape_formula, unescape_formula
 from hpc_fl.core.versions import git_commit
@@ -24,9 +24,9 @@ SHOWN: Final = "shown"
 
 def digest_of(config: Config) -> str:
     """Return a checksum of a configuration, and of the user's modules that it names."""
-    text = config.model_dump_json()
+    text = dump_config(config)
     # The configuration names the user's code as "package.module:function".
-    modules = re.findall(r'"([\w.]+):[\w.]+"', text)
+    modules = re.findall(r"([\w.]+):[\w.]+", text)
     folders = dict.fromkeys([config.pythonpath or Path(), Path()])
     files = (folder / f"{module.replace('.', '/')}.py" for folder in folders for module in modules)
     sources = b"".join(file.read_bytes() for file in files if file.is_file())

@@ -120,7 +120,7 @@ class SweepWorkload:
 
         # A job gets every key written out, so the data could no longer decide on the parties there.
         parties = RunParties.read(config)
-        tree |= parties.config.model_dump(mode="json", include=set(DIVISION))
+        tree |= {key: value for key, value in parties.config.tree().items() if key in DIVISION}
         return cls(tree, parties, scheme, frozenset(settings), is_built_in)
 
     @cached_property
