@@ -307,7 +307,7 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     assert desk.cluster.job(job.number)["Requeue"] == "0"  # Not even a preemption brings it back.
     assert (job.run / "checkpoints" / f"round-{job.rounds()[-1]:08d}").is_dir()
     assert "5 parties on 4 ranks" in job.output
-    assert "stopped by SIGUSR1" in desk.hpc_fl("logs", str(job.run)).stdout
+    assert "stopped by SIGTERM" in desk.hpc_fl("logs", str(job.run)).stdout
     job.assert_no_crash_report()
 
 

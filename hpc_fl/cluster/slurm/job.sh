@@ -186,6 +186,7 @@ say "the run's folder is $(realpath -ms -- "$run_dir")" # hpc-fl status reads th
 # comm/launch/job_notes.py is the script's side of these notes.
 notes="$(realpath -ms -- "$run_dir")/.job"
 rm -f -- "$notes/stop" "$notes/phase"
+export HPC_FL_SIGNAL_FILE="$notes/stop" # The ranks get SIGUSR1, and read here which signal the job got.
 leave_note() { mkdir -p -- "$notes" && touch -- "$notes/$1"; }
 phase() { cat -- "$notes/phase" 2>/dev/null || true; }
 if [[ -n "$is_script" ]]; then
@@ -213,7 +214,7 @@ resumes="$writes_before"
 ask_to_stop() {
     say "SIG$1: asking the ranks to stop"
     asked_to_stop=yes
-    [[ -z "$is_script" ]] || leave_note stop || true
+    { leave_note stop && echo "SIG$1" >"$notes/stop"; } || true
     signal_ranks USR1
 }
 

@@ -48,6 +48,7 @@ _HYDRA_CHOICE: Final = re.compile(r"--?g?env(all|none|list)")
 _SLURM_RESERVED_STEPS: Final = 0xFFFFFFF0
 """The first of Slurm's reserved step ids, which denote the batch script or the shell of salloc."""
 _GPU_BINDING: Final = ("SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND")
+_TASKS_PER_GPU: Final = ("SLURM_NTASKS_PER_GPU", "SLURM_NTASKS_PER_TRES", "SLURM_TRES_BIND")
 _QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
 _SESSIONS: Final = "PRTE_MCA_prte_tmpdir_base"
 """The variable that sets the parent of mpirun's session directory on each machine."""
@@ -262,6 +263,9 @@ def with_all_gpus(variables: Mapping[str, str]) -> dict[str, str]:
     mpirun's daemon and an elastic worker are such steps. Under ``--gpus-per-task``, each would get only the
     node's first GPU. cluster/slurm/job.sh does the same for batch jobs.
     """
+    if "SLURM_NTASKS_PER_GPU" in variables:  # srun refuses to start a step of one task under it.
+        unbound = {name: value for name, value in variables.items() if name not in _TASKS_PER_GPU}
+        return unbound | {"SLURM_GPU_BIND": "none"}
     gpus_per_task = variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2]
     # The variable above may read "a100:2". This one may read "2(x3),1", for nodes with 2, 2, 2 and 1 tasks.
     tasks = re.findall(r"(?:^|,)(\d+)", variables.get("SLURM_TASKS_PER_NODE", ""))
