@@ -115,8 +115,8 @@ class AttributeTrial:
 
     def _refusal(self, finding: str) -> ModelError:
         return ModelError(
-            f"the model {finding}, and no noise of differential privacy covers that. Remove the attribute, "
-            f"or name it in training.reset_attributes if it may start again in each round. {self.advice}"
+            f"the model {finding}, and no noise of differential privacy covers that. Remove the attribute. "
+            f"{self.advice}"
         )
 
 

@@ -48,7 +48,8 @@ class AttributeRules:
         set_by_forward: The places that ``forward`` has set in a trial, unless it has also attached a hook.
         copies: The number of parties whose tensors one device may have to keep.
         local_ranks: The number of ranks that share the host's memory.
-        is_alone: Whether nothing but one party's steps and the run's evaluations touch the module.
+        is_alone: Whether only one party and the run's evaluations call the module, which sets no attribute
+            in a trial.
         has_callbacks: Whether the user's callbacks may call the model between two parties.
         has_function: Whether a local training function trains the parties.
         may_stay: Whether parties move between ranks although the user has not asked for that.
@@ -140,7 +141,7 @@ class PartyAttributes:
     @contextmanager
     def outside_parties(self) -> Iterator[None]:
         """Surround calls of the model, such as an evaluation, whose attributes no party may inherit."""
-        if self.rules is None or (self.rules.is_alone and not self.rules.set_by_forward):
+        if self.rules is None:
             yield
             return
         self._begin_outside_call()
@@ -197,8 +198,9 @@ class PartyAttributes:
             text = (
                 f"the model's attributes {', '.join(sorted(restarted))} start again, because a checkpoint "
                 "holds no tensor or object from an attribute, nor the numbers and flags that may belong to "
-                "one. To resume a tensor, use register_buffer and the rule local in training.buffers. If no "
-                "later step reads it, name it in training.reset_attributes, and the numbers are saved."
+                "one or to a hook. To resume a tensor, use register_buffer and the rule local in "
+                "training.buffers. If no later step reads it, name it in training.reset_attributes, and the "
+                "numbers are saved."
             )
             warnings.warn(recorded(text), stacklevel=2)
         if states:
@@ -278,7 +280,7 @@ class PartyAttributes:
                 "comm.move_parties=false, or name what no later step reads in training.reset_attributes."
             )
         if rules.keeps != "all":
-            own = self._plain_part(own, round_)
+            own = {place: own[place] for place in self._plain_part(changes, round_) & own.keys()}
         self._require_memory(own)
         self._keep(party, {place: _detached(change.value, start) for place, change in own.items()})
 
@@ -290,7 +292,15 @@ class PartyAttributes:
                 f"(register_buffer) with the rule local for a large tensor. {rules.refusal_advice}"
             )
         self._dropped = changes.keys() - own.keys()
-        for place, value in self.kept[party].items():
+        shown = self.kept[party]
+        if undo is not None:
+            # Whatever else a function has left may hold samples, so no evaluation and no model file sees it.
+            # A callback does, because it may change the value for all parties.
+            hidden = {place for place, value in shown.items() if not isinstance(value, int | float)}
+            self._dropped |= hidden
+            if not rules.has_callbacks:
+                shown = {place: shown[place] for place in shown.keys() - hidden}
+        for place, value in shown.items():
             if undo is not None or value is not changes[place].value:
                 start.assign(place, value)
         if changes:
@@ -298,13 +308,14 @@ class PartyAttributes:
         self.watch_calls()
         return bool(changes)
 
-    def _plain_part(self, changes: dict[Place, Change], round_: int) -> dict[Place, Change]:
-        """Return what a party keeps where its tensors are reset: under privacy, and in a stored run."""
+    def _plain_part(self, changes: dict[Place, Change], round_: int) -> set[Place]:
+        """Return what a party may keep where its tensors are reset: under privacy, and in a stored run."""
         assert self.rules is not None
         assert self._start is not None
         plain = plain_places(changes) if self.rules.keeps == "plain" else set()
-        if len(plain) == len(changes):
-            return changes
+        has_tensors = any(isinstance(change.value, Tensor) for change in changes.values())
+        if len(plain) == len(changes) and not has_tensors:
+            return plain
         # A model may begin to read an attribute after a warm-up, so rounds 1, 2, 4, 8, ... check again.
         names = set(map(str, changes))
         is_due = (round_ + 1).bit_count() == 1 and round_ != self._checked_round
@@ -313,18 +324,25 @@ class PartyAttributes:
             self._checked_round = round_
             self._carried |= self.rules.check(self._model, self._start)
         # Any other number may describe a tensor, as the length of a cache does.
-        return {place: changes[place] for place in plain if place in self._carried or place.is_freezing}
+        return {place for place in plain if place in self._carried or place.is_freezing}
 
     def _keep(self, party: int, values: Mapping[Place, object]) -> None:
         self.kept[party] = dict(values)
-        if not values:
-            self.states.pop(party, None)
-        elif all(_is_plain((place.key, value)) for place, value in values.items()):
-            self.states[party] = pack_state(values, self._model.devices)
-        else:  # A flag or a pointer must not outlive the tensor or the hook that it stands for.
+        data = {place: value for place, value in values.items() if not is_attachment(place, value)}
+        # A flag must not outlive the hook that it stands for, nor a pointer its tensor.
+        restarted = set[Place]()
+        if not all(_is_plain((place.key, value)) for place, value in data.items()):
+            restarted = set(data)
+        elif len(data) < len(values):
+            restarted = {place for place, value in data.items() if isinstance(value, bool)}
+        saved: dict[Any, object] = {place: value for place, value in data.items() if place not in restarted}
+        if restarted:
             assert self._start is not None
-            names = sorted({place.attribute(self._start.layer_of(place)) for place in values})
-            self.states[party] = pack_state({_RESTARTED: names}, self._model.devices)
+            saved[_RESTARTED] = sorted({place.attribute(self._start.layer_of(place)) for place in restarted})
+        if saved:
+            self.states[party] = pack_state(saved, self._model.devices)
+        else:
+            self.states.pop(party, None)
 
     def _require_memory(self, changes: Mapping[Place, Change]) -> None:
         """Raise ModelError if tensors like this party's, for all parties, would take too much of a device."""
@@ -407,7 +425,9 @@ def is_attachment(place: Place, value: object) -> bool:
     """Return whether a change is a hook, a wrapper, a layer or a class, and not data."""
     if place.path.endswith(("._modules", "._parameters")) or "_hooks" in f"{place.path}.{place.key}":
         return True
-    return any(callable(leaf) or isinstance(leaf, RemovableHandle) for leaf in pytree.tree_leaves(value))
+    # A module in a list, such as a frozen copy of the model, is data.
+    leaves = (leaf for leaf in pytree.tree_leaves(value) if not isinstance(leaf, nn.Module))
+    return any(callable(leaf) or isinstance(leaf, RemovableHandle) for leaf in leaves)
 
 
 def _without_frameworks(
@@ -429,7 +449,9 @@ def _without_frameworks(
     own = {place: change for place, change in changes.items() if place not in attached | trainers}
     own = {place: change for place, change in own.items() if not came_with_them(place, change.value)}
     # A function may freeze layers for one call. Only with a flag or a counter can it do so once for all.
-    return {} if all(place.is_freezing for place in own) else own
+    if any(isinstance(change.value, int) and not place.is_freezing for place, change in own.items()):
+        return own
+    return {place: change for place, change in own.items() if not place.is_freezing}
 
 
 def _detached(value: object, start: ObjectState) -> object:

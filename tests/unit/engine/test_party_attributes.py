@@ -362,7 +362,7 @@ def test_a_rank_with_one_party_saves_its_counter(tmp_path):
     torch.testing.assert_close(train(MODELS["counter"], tmp_path).state_dict(), fedavg(MODELS["counter"]))
 
 
-def test_a_rank_with_one_party_does_not_walk_the_module_in_each_round(tmp_path, monkeypatch):
+def test_a_rank_with_one_party_does_not_walk_a_module_that_sets_nothing(tmp_path, monkeypatch):
     walks = []
     changes = ObjectState.changes
     monkeypatch.setattr(ObjectState, "changes", lambda record: walks.append(1) or changes(record))
@@ -370,7 +370,12 @@ def test_a_rank_with_one_party_does_not_walk_the_module_in_each_round(tmp_path, 
     def walks_in(rounds):
         walks.clear()
         settings = {"rounds": rounds, "evaluate": {"every": 100}, "checkpoint": {"every": 100}}
-        train(CARRYING, tmp_path / str(rounds), sites={"a": SITES["a"]}, settings=settings)
+        train(
+            partial(Net, lambda _, hidden: hidden),
+            tmp_path / str(rounds),
+            sites={"a": SITES["a"]},
+            settings=settings,
+        )
         return len(walks)
 
     assert walks_in(3) == walks_in(9)
@@ -947,3 +952,96 @@ def test_a_first_call_that_only_sets_an_attribute_costs_few_trial_passes():
     assert make_set_up(module, call, call) == []
     assert len(calls) <= 8
     assert not hasattr(module, "problem_type")
+
+
+def test_the_result_does_not_depend_on_the_ranks_if_an_update_is_excluded(tmp_path):
+    def fails_once(net, hidden):
+        if net.training and hidden.requires_grad and len(hidden) == len(Y):
+            calls[id(net)] = calls.get(id(net), 0) + bool(torch.equal(hidden, net.body(X[0])))
+            if calls[id(net)] == STEPS + 1 and torch.equal(hidden, net.body(X[0])):
+                hidden = hidden * torch.nan
+        return carries(net, hidden)
+
+    calls = {}
+    model = partial(Net, fails_once, steps=0, state=torch.zeros(4))
+    modules = iter([model() for _ in range(5)])
+    settings = {"rounds": 5}
+    shared = train(lambda: next(modules), tmp_path / "one", settings=settings)
+    alone = train(lambda: next(modules), tmp_path / "four", ranks=4, settings=settings)
+    torch.testing.assert_close(alone.state_dict(), shared.state_dict())
+
+
+def test_a_rank_with_one_party_drops_what_an_evaluation_has_cached(tmp_path):
+    def caches_in_evaluation(net, hidden):
+        if not net.training and net.cached is None:
+            net.cached = net.body.bias.detach().clone()
+        if not net.training:
+            is_fresh.append(torch.equal(net.cached, net.body.bias))
+        return hidden
+
+    is_fresh = []
+    train(partial(Net, caches_in_evaluation, cached=None), tmp_path, sites={"a": SITES["a"]})
+    assert is_fresh
+    assert all(is_fresh)
+
+
+@pytest.mark.parametrize("callbacks", [[], [hpc_fl.Callback()]], ids=["alone", "callback"])
+def test_no_evaluation_and_no_result_sees_the_samples_that_a_function_keeps(callbacks, tmp_path):
+    def local(model, batches, context):
+        assert len(model.rows) == context.round
+        model.rows.append(X[context.party].tolist())
+        steps(model, batches, context)
+
+    def evaluate(model, *_):
+        assert not model.rows
+        return {"loss": 0.0}
+
+    model = partial(Net, counts, steps=0, rows=[])
+    assert not train(
+        model, tmp_path, settings=LOADER, local=local, evaluate=evaluate, callbacks=callbacks
+    ).rows
+
+
+def test_a_function_keeps_copies_of_the_model_in_a_list(tmp_path):
+    def local(model, batches, context):
+        assert len(model.pool) == context.round
+        steps(model, batches, context)
+        model.pool.append(deepcopy(model.body).requires_grad_(False))
+
+    train(partial(Net, counts, steps=0, pool=[]), tmp_path, settings=LOADER, local=local)
+
+
+def test_a_stored_activation_does_not_make_a_functions_freezing_last(tmp_path):
+    def stores(net, hidden):
+        net.stored = hidden
+        return hidden
+
+    def local(model, batches, context):
+        assert model.body.weight.requires_grad
+        model.body.requires_grad_(context.round > 0)
+        steps(model, batches, context)
+
+    train(partial(Net, stores), tmp_path, settings=LOADER, local=local)
+
+
+@pytest.mark.filterwarnings("ignore:the model's attributes is_prepared start again")
+def test_a_counter_resumes_beside_a_hook_that_the_model_attaches(tmp_path):
+    def model():
+        return Net(lambda net, hidden: counts(net, masks_gradients(net, hidden)), steps=0, is_prepared=False)
+
+    train(model, tmp_path, settings={"rounds": 2})
+    torch.testing.assert_close(train(model, tmp_path).state_dict(), fedavg(model))
+
+
+def test_a_reset_in_each_round_does_not_admit_a_carried_tensor_under_dp_sgd(tmp_path):
+    def carries_one_by_one(net, hidden):
+        return hidden if hidden.isnan().any() else carries(net, hidden)
+
+    training = resetting("state")["training"] | {"batch_size": 4, "dp": {"multiplier": 1.0}}
+    with pytest.raises(ModelError, match="no noise of differential privacy covers that") as raised:
+        train(
+            partial(Net, carries_one_by_one, steps=0, state=torch.zeros(4)),
+            tmp_path,
+            settings={"training": training},
+        )
+    assert "reset_attributes" not in str(raised.value)

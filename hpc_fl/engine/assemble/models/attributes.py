@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
 from hpc_fl.config.accept import SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
@@ -52,7 +53,7 @@ def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_pr
     """
     config = placed.config
     model = placed.flat
-    resets = config.training.reset_attributes
+    resets = _private_resets(config) if state_costs_privacy else config.training.reset_attributes
     is_needed = placed.built.sets_attributes and config.mode is not Mode.VERTICAL
     if state_costs_privacy:
         is_needed = config.training.local is None and SHARED_ATTRIBUTES not in accepted
@@ -61,14 +62,14 @@ def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_pr
 
     # Each of two batches finds what a step on the other has left.
     batches = _two_batches(placed.parties.store)
-    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+    advice = _private_advice(config)
     carried: set[Place] = set()
     for first, second in (batches, batches[::-1]):
         with trial(model.module):
             model.module.train()
             start = ObjectState(model.module, light=True)
             batch = first.to(model.input_device).map(torch.clone)
-            with suppress(Exception), torch.set_grad_enabled(state_costs_privacy), eager_trial():
+            with suppress(Exception), torch.enable_grad(), eager_trial():
                 model.run(batch.inputs, batch.targets)
             changes = without_matches(start.changes(), resets)
             if not state_costs_privacy:
@@ -128,12 +129,14 @@ def attribute_rules(
     def check(model: FlatModel, start: ObjectState) -> set[Place]:
         if (batch := store.example(_TRIAL_SAMPLES)) is None:
             return set()
-        calls = AttributeTrial(model, start, batch, resets, advice)
+        calls = AttributeTrial(model, start, batch, _private_resets(config), _private_advice(config))
         calls.require_no_growth()
         return calls.carried(keeps_plain=keeps == "plain")
 
-    # In these cases, the run must act on the module after each of the party's rounds.
-    needs_walk = has_function or has_callbacks or resets or is_private(config)
+    # In these cases, the run must act on the module after each of the party's rounds. A model that sets
+    # attributes needs them back if its update is excluded.
+    may_set_attributes = placed.built.sets_attributes or is_stored
+    needs_walk = may_set_attributes or has_function or has_callbacks or resets or is_private(config)
     return AttributeRules(
         keeps=keeps,
         resets=resets,
@@ -147,6 +150,18 @@ def attribute_rules(
         refusal_advice=advice if separates else None,
         check=check if is_checked else None,
     )
+
+
+def _private_resets(config: Config) -> tuple[str, ...]:
+    """Return the resets that protect privacy. Under DP-SGD, a sample must not reach even the next step."""
+    return config.training.reset_attributes if config.training.dp is None else ()
+
+
+def _private_advice(config: Config) -> str:
+    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+    if config.training.dp is None:
+        return f"If it may start again in each round, name it in training.reset_attributes. {advice}"
+    return advice
 
 
 def _is_traced(placed: PlacedModel) -> bool:
