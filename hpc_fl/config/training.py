@@ -368,7 +368,7 @@ class Training(Section):
     dtype: Literal["float32", "bfloat16", "float16"] | None = None
     """Convert the model to this dtype, as ``module.bfloat16()`` does.
 
-    Null keeps its dtypes. Master weights and updates are always float32. Types other than float32 exclude
+    Null keeps its dtypes. Updates are sent in float32. Types other than float32 exclude
     ``executor: vmap``.
     """
     buffers: dict[str, Rule] = Field(default_factory=dict)

@@ -67,14 +67,14 @@ class Blurred(NamedTuple):
         if self.inputs and not float64:
             yield (
                 f"{name}: the float64 inputs are rounded to the model's precision, which erases the "
-                "differences between some of them. Subtract each feature's mean, or build the model with "
-                ".double()."
+                "differences between some of them. Subtract each feature's mean, as data.prepare=auto does "
+                "for a table, or build the model with .double()."
             )
         if self.targets:
             yield (
                 f"{name}: the float64 targets are rounded to float32, which erases the differences between "
-                "some of them. Subtract their mean and scale them to about 1, or build the model with "
-                ".double()."
+                "some of them. Subtract their mean and scale them to about 1, as data.prepare=auto does for "
+                "a table, or build the model with .double()."
             )
 
 

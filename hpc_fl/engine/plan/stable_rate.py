@@ -15,6 +15,7 @@ import torch
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.training import Optimizer
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.executor import LocalWork
 
@@ -26,7 +27,9 @@ def with_stable_rate(work: LocalWork, config: Config, store: PartyStore, transpo
     """Return ``work`` with a lower rate if a step could enlarge the error. Every rank must call this."""
     training = config.training
     has_bounded_steps = training.dp is not None or training.clip_norm is not None
-    if not config.limit_lr or has_bounded_steps or work.gradient_only or training.optimizer.name != "SGD":
+    # A configuration that began as a run's config.yaml keeps limit_lr beside any rate that the user sets.
+    is_default = (training.optimizer.name, training.optimizer.lr) == ("SGD", Optimizer().lr)
+    if not (config.limit_lr and is_default) or has_bounded_steps or work.gradient_only:
         return work
     options = work.optimizer.options
     rate = options["lr"]

@@ -399,6 +399,8 @@ class CustomLoss(Loss):
 
     def _call(self, outputs: Tensor, targets: Tensor) -> Tensor:
         function = self.function
+        if outputs.dtype == torch.float64 and targets.is_floating_point():
+            targets = targets.double()
         if isinstance(function, _Loss):
             if any(buffer.device != outputs.device for buffer in function.buffers(recurse=False)):
                 function.to(outputs.device)  # The run chooses the device of class weights.

@@ -143,3 +143,13 @@ def test_a_mode_that_holds_float32_weights_says_how_to_train_all_the_same(settin
     model = train(tmp_path / "accepted", setting, "accept=[float32_weights]", offset=0.0).model
     assert torch.equal(model.weight, model.weight.float().double())
     assert (model.weight - 1).abs().max() < 0.09
+
+
+@pytest.mark.parametrize("loss", ["bce", nn.BCEWithLogitsLoss()], ids=["built in", "criterion"])
+def test_a_float64_model_trains_on_float32_targets(loss, tmp_path):
+    dataset = sites(lambda x, y: TensorDataset(x, (y > 0).float()), offset=0.0)
+    if isinstance(loss, str):
+        result = train(tmp_path, f"training.loss={loss}", offset=0.0, dataset=dataset)
+    else:
+        result = train(tmp_path, offset=0.0, dataset=dataset, loss=loss)
+    assert result.loss < nn.BCEWithLogitsLoss()(build(0.0)(X[0]), (targets(0.0)[0] > 0).double())
