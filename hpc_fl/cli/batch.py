@@ -251,6 +251,8 @@ def _check_continuation(stored: Options, given: Container[str], site: ClusterDef
             raise ConfigError(f"the job's working folder {workdir} is gone; give one with --sbatch chdir=DIR")
         if not stored.get("chdir") or not workdir.samefile("."):
             notices.append(f"the job's working folder is {workdir}; --sbatch chdir=DIR changes it")
+        if not stored.get("chdir"):
+            notices.append("the earlier job recorded no working folder, so check that this is the same one")
     for notice in notices:
         typer.echo(f"hpc-fl submit: {notice}", err=True)
 

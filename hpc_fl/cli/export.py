@@ -231,7 +231,7 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
             f"{' and '.join(given)} from Python: resume it there with hpc_fl.train(..., resume=True)"
         )
 
-    config = run.kept_config()
+    config = run.config_for_loading()
     transport = solo()
     dataset = assemble.make_dataset(config)
     device = assemble.pick_device("cpu", 0)

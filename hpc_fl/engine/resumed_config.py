@@ -71,9 +71,17 @@ def config_for_resume(
             f"{error}. This value is an edit to {folder.config}; {folder.config_lock.name} has the original"
         ) from error
     resumed, warnings = _resolve(folder, config, kept, now_named, own_callbacks=own_callbacks)
+    if edited and (overridden := _overridden_edits(kept, edited, resumed)):
+        warnings.append(f"this start's settings replace the edit to {folder.config} for {few(overridden)}")
     for warning in warnings:
         logger.warning(warning)
     return resumed
+
+
+def _overridden_edits(kept: Config, edited: Config, resumed: Config) -> list[str]:
+    before, typed, after = (leaves(config.tree()) for config in (kept, edited, resumed))
+    edits = (key for key in typed if not same_value(typed[key], before.get(key)))
+    return [key for key in edits if not same_value(typed[key], after.get(key))]
 
 
 def _resolve(

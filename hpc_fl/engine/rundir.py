@@ -188,6 +188,11 @@ class RunDir:
         """
         return self._load_config(self.trained_config)
 
+    def config_for_loading(self) -> Config:
+        """Return :meth:`kept_config`, with any edit that says where the user's modules are now."""
+        kept = self.kept_config()
+        return kept.model_copy(update={"pythonpath": (self.edited_config() or kept).pythonpath})
+
     def edited_config(self) -> Config | None:
         """Load config.yaml, if it was edited since the run wrote it. Raises ConfigError if it is damaged."""
         with suppress(OSError):
@@ -294,8 +299,13 @@ class RunDir:
             # Write config.yaml last, so that its presence implies versions.json even after a kill.
             replace_durably(self.versions, json.dumps(metadata, indent=2).encode())
             text = _config_text(config, facts).encode()
-            replace_durably(self.config_lock, text)
-            replace_durably(self.config, text)
+            if self.config.exists():
+                # A kill between the two then leaves an edit that this start has shown to be allowed.
+                replace_durably(self.config, text)
+                replace_durably(self.config_lock, text, private=not self.config.stat().st_mode & 0o044)
+            else:
+                replace_durably(self.config_lock, text)
+                replace_durably(self.config, text)
         except OSError as error:
             raise _unwritable(self.path, error) from error
 
@@ -457,6 +467,8 @@ def _require_same_data(versions: Path, first: Mapping[str, Any], now: Mapping[st
     try:
         if now and first.get("format", 3) < 7:  # These formats describe the inputs as rounded to float32.
             now = {key: value for key, value in now.items() if key not in ("type of x", "form of a batch")}
+        elif now and before and first["format"] < 16 and before.get("type of x") == "float32":
+            now = {**now, "type of x": "float32"}  # These formats rounded a table's cells for any model.
         difference = disagreement({"the beginning": before, "present": now}) if before and now else ""
     except (TypeError, ValueError, KeyError, AttributeError) as error:
         difference = f"the stored fingerprint is damaged ({error!r})"

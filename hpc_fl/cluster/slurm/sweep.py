@@ -17,6 +17,9 @@ from hpc_fl.errors import ConfigError
 
 _RANGE: Final = re.compile(r"(-?\d+)\.\.(-?\d+)")
 _AT_ONCE: Final = re.compile(r"%([1-9]\d*)")
+_WORD: Final = re.compile(r"""(?:\\.|'[^']*'|"(?:\\.|[^"\\])*"|\S)+""")
+_SCALAR: Final = r"""[^\s,'"\\{}\[\]]+"""
+_AXIS_OF_SCALARS: Final = re.compile(rf"""[\w.]+=(?:(["']?){_SCALAR}\1(?:,|$))+""")
 _UNSAFE_IN_NAME: Final = re.compile(r"[^\w,.+-]+")
 """Characters to replace in folder names. They include "=", which a command line would read as a setting."""
 _NAME_LENGTH: Final = 120
@@ -48,7 +51,7 @@ def read_sweep(text: str) -> Sweep:
     invalid.
     """
     try:
-        words = shlex.split(text)
+        words = shlex.split(_WORD.sub(_keeping_quotes, text))
     except ValueError as error:
         raise ConfigError(f"--array: got {text!r} ({error}); {_EXAMPLE}") from error
     limits = [match[1] for word in words if (match := _AT_ONCE.fullmatch(word))]
@@ -65,6 +68,11 @@ def read_sweep(text: str) -> Sweep:
         settings = tuple(f"{key}={write_value(value)}" for key, value in pairs)
         tasks.append(SweepTask(name[:_NAME_LENGTH], settings))
     return Sweep(tuple(tasks), int(limits[0]) if limits else None)
+
+
+def _keeping_quotes(word: re.Match[str]) -> str:
+    """Protect quotes that hold no space or comma. They can only mean that a value is text, as in "007"."""
+    return shlex.quote(word[0]) if _AXIS_OF_SCALARS.fullmatch(word[0]) else word[0]
 
 
 def _require_few_runs(runs: int) -> None:

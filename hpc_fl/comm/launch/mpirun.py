@@ -213,8 +213,11 @@ def _open_mpi_options(major: int, oversubscribed: bool, ulfm: bool) -> list[str]
     """Return our default Open MPI options. `oversubscribed` means that there are more ranks than cores."""
     options = ["--with-ft", "ulfm"] if ulfm else []
     if ulfm and "OMPI_MCA_coll" not in os.environ:
-        # These components do not survive a failure.
-        options += ["--mca", "coll", also_excluding(chosen_value("coll"), "han,cuda")]
+        # These components do not survive a failure, so a site's list of components loses them too.
+        selection = also_excluding(chosen_value("coll"), "han,cuda")
+        if not selection.startswith("^"):
+            selection = ",".join(name for name in selection.split(",") if name not in ("han", "cuda"))
+        options += ["--mca", "coll", selection or "^han,cuda"]
     # Not bound to cores: with one or two ranks mpirun would give each a single core, and torch needs its
     # share. Oversubscription is always allowed: mpirun counts cores, where this process may own hardware
     # threads.

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.exits import stop_using_mpi
-from hpc_fl.comm.launch.mca import PREFIX, chosen_value
+from hpc_fl.comm.launch.mca import PREFIX, also_excluding, chosen_value
 from hpc_fl.core.filesystem import provide_home
 from hpc_fl.core.versions import version_of
 from hpc_fl.errors import ConfigError
@@ -50,10 +50,11 @@ def open_mpi_defaults() -> dict[str, str]:
     """Return our Open MPI variables that neither user nor site has set. Set them before MPI starts."""
     # Idle ranks yield their core, also to other jobs, which mpirun knows nothing about.
     defaults = {"btl_tcp_eager_limit": str(EAGER_BYTES), "mpi_yield_when_idle": "1"}
-    if not Path("/sys/class/infiniband").exists():
+    variables = {PREFIX + name: value for name, value in defaults.items() if chosen_value(name) is None}
+    if not (Path("/sys/class/infiniband").exists() or PREFIX + "osc" in os.environ):
         # Open MPI 5.0.11 otherwise prints an error on every rank when the first window is made.
-        defaults["osc"] = "^ucx"
-    return {PREFIX + name: value for name, value in defaults.items() if chosen_value(name) is None}
+        variables[PREFIX + "osc"] = also_excluding(chosen_value("osc"), "ucx")
+    return variables
 
 
 def initialise() -> None:

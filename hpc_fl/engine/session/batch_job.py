@@ -4,10 +4,12 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.comm.launch.job_notes import (
     begun_earlier,
     claim_job_folder,
@@ -18,8 +20,8 @@ from hpc_fl.comm.launch.job_notes import (
 from hpc_fl.config import Config
 from hpc_fl.config.scopes import leaves
 from hpc_fl.config.values import write_yaml
-from hpc_fl.engine.resumed_config import changeable_on_resume
-from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.resumed_config import changeable_on_resume, config_for_resume
+from hpc_fl.engine.rundir import GIVEN, RunDir
 from hpc_fl.errors import ConfigError
 
 _CALLS_SO_FAR: Final = Counter[str]()
@@ -56,7 +58,7 @@ def run_in_job(
     is_main = threading.current_thread() is threading.main_thread() and not is_started_by_script()
     if resume or not all_ranks or not is_main:
         return None, resume
-    folder = _folder_of_call(job, config)
+    folder = _run_of_an_earlier_release(job, config) or _folder_of_call(job, config)
     _FOLDERS_SO_FAR.append(folder)
     if not RunDir(folder).holds_run():
         _require_no_abandoned_run(job)
@@ -87,16 +89,31 @@ def _folder_of_call(job: Path, config: Config) -> Path:
     return job / f"run-{kind}"
 
 
-def _require_no_abandoned_run(job: Path) -> None:
-    """Raise ConfigError if an earlier start has left a run unfinished that no call has continued."""
-    folders = sorted(job.glob("run-????????*"))
+def _unclaimed_runs(job: Path) -> list[RunDir]:
+    """Return the runs of the job's earlier starts that no call has continued, in the order of their calls."""
+    folders = list(job.glob("run-????????*"))
     if "--run-dir" not in sys.argv:
         folders.append(job)
-    for folder in folders:
-        run = RunDir(folder)
-        if folder not in _FOLDERS_SO_FAR and run.holds_run() and not run.has_completed():
+    runs = (RunDir(folder) for folder in folders if folder not in _FOLDERS_SO_FAR)
+    return sorted((run for run in runs if run.holds_run()), key=lambda run: run.versions.stat().st_mtime)
+
+
+def _run_of_an_earlier_release(job: Path, config: Config) -> Path | None:
+    """Return the first such run that these settings continue. A release with other keys had other digests."""
+    for run in _unclaimed_runs(job):
+        if run.facts().get("format") != FORMAT:
+            with suppress(ConfigError):
+                config_for_resume(run, config, run.facts()[GIVEN])
+                return run.path
+    return None
+
+
+def _require_no_abandoned_run(job: Path) -> None:
+    """Raise ConfigError if an earlier start has left a run unfinished that no call has continued."""
+    for run in _unclaimed_runs(job):
+        if not run.has_completed():
             raise ConfigError(
-                f"run_dir: an earlier start of the job has left the run in {folder} unfinished, but this "
+                f"run_dir: an earlier start of the job has left the run in {run.path} unfinished, but this "
                 "call has other settings than its config.yaml. To continue that run, give it the same "
                 "settings at every start. For a new run, give the call its own run_dir, or submit a new job."
             )

@@ -26,6 +26,9 @@ from hpc_fl.errors import ConfigError
 
 _GPU_BACKEND: Final = "cpu:gloo,cuda:nccl"
 """With gloo beside NCCL, offloading needs no GPU memory."""
+_GLOO_COSTS: Final = (
+    "It copies through host memory, and crashes in DTensor.full_tensor() if a party has several ranks."
+)
 _comparisons: Final = count()
 """Numbers this process's comparisons of GPUs, because a store keeps the keys of earlier ones."""
 
@@ -47,7 +50,7 @@ def party_mesh(
 
     Raises:
         ConfigError: If the ranks do not divide into parties of equal size, or if they share a GPU and
-            torch.distributed was initialised with NCCL.
+            torch.distributed was initialised with NCCL alone.
     """
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
     if not dist.is_initialized():
@@ -125,9 +128,16 @@ def _ranks_sharing_a_gpu(store: Store, rank: int, size: int, gpu: torch.device |
 
 
 def _check_script_group() -> None:
-    """Raise on every rank if the default group has NCCL, and ranks share a GPU."""
+    """Warn if the default group lacks NCCL. Raise on all ranks if it has only NCCL, and some share a GPU."""
     world = dist.distributed_c10d._get_default_group()
-    if not uses_nccl(world):
+    if not uses_nccl(world) and world.rank() == 0:
+        warnings.warn(
+            f"party_mesh: torch.distributed was started without NCCL, so all ranks use gloo. {_GLOO_COSTS} "
+            f'For NCCL, start it with the backend "{_GPU_BACKEND}".',
+            RuntimeWarning,
+            stacklevel=3,
+        )
+    if dist.get_backend(world) != "nccl":  # Beside gloo, NCCL connects only if the script sends a GPU tensor.
         return
     store = dist.distributed_c10d._get_default_store()
     if sharing := _ranks_sharing_a_gpu(store, world.rank(), world.size(), torch.cuda.current_device()):
@@ -145,8 +155,7 @@ def _suits_nccl(store: Store, rank: int, size: int, gpu: torch.device) -> bool:
     if sharing and rank == 0:
         warnings.warn(
             f"party_mesh: {format_ranks(sharing)} share one GPU, which NCCL refuses, so all ranks use gloo. "
-            "It copies through host memory, and crashes in DTensor.full_tensor() if a party has several "
-            "ranks. For NCCL, give each rank a GPU of its own.",
+            f"{_GLOO_COSTS} For NCCL, give each rank a GPU of its own.",
             RuntimeWarning,
             stacklevel=4,
         )

@@ -90,7 +90,7 @@ def score(
         )
 
     preprocessor = Preprocessor.loads(run.recipe.read_text()).of_outputs()
-    config = run.kept_config()
+    config = run.config_for_loading()
     legacy = run.facts().get("format", 3) < _READS_AS_TODAY  # A run without this key is that old.
     data_keys = config.data.options()
     options = replace(

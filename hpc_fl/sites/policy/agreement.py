@@ -18,6 +18,7 @@ from hpc_fl.comm.gate.declaration import worker_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.data import Files
+from hpc_fl.config.values import as_stored_through_json
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.local import as_local, training_people
 from hpc_fl.engine.agreement import base
@@ -177,11 +178,21 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
         conflicts += refused_objects(reviewed.unchecked)
 
     limits = require_consent(transport, site, conflicts, **_facts(policy, reviewed.config, application.given))
+    config = _with_begun_arguments(reviewed.config, RunDir(own_path)) if resume else reviewed.config
     agreement = Agreement(
-        reviewed.config, first_folder, own_path, transport, site, policy, reviewed.values or {}, limits
+        config, first_folder, own_path, transport, site, policy, reviewed.values or {}, limits
     )
     agreement.require_sites(limits)
     return agreement
+
+
+def _with_begun_arguments(config: Config, folder: RunDir) -> Config:
+    """Give this site's data function its arguments as the run first did, if that was through JSON."""
+    tree = config.tree()
+    if not (tree["data"].get("args") and folder.holds_run() and folder.began_through_json()):
+        return config
+    begun = as_stored_through_json(tree["data"]["args"], folder.kept_config().tree()["data"].get("args"))
+    return config.model_copy(update={"data": config.data.model_copy(update={"args": begun})})
 
 
 def _taken_folder(path: Path, config: Config) -> list[Conflict]:

@@ -14,6 +14,7 @@ from hpc_fl.config.data import Files
 from hpc_fl.config.load import make_section
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.scopes import Scope, leaves, put, scope_of
+from hpc_fl.config.values import as_stored_through_json, same_value
 from hpc_fl.engine.agreement import reconcile
 from hpc_fl.engine.agreement.conflict import Conflict
 from hpc_fl.engine.agreement.privacy_requests import weakened_requests
@@ -63,6 +64,9 @@ def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Co
         scope = scope_of(key)
         site_value = result.chosen[key]
         if key in replaced or key == "accept" or site_value == "auto":
+            continue
+        # The lead may resume a run that stored its values through JSON. The run takes the lead's in any case.
+        if key in offered and same_value(as_stored_through_json(site_value, offered[key]), offered[key]):
             continue
         if scope is Scope.SHARED or (scope is Scope.PRIVACY and site_value in (None, [])):
             lead_value = repr(offered[key]) if key in offered else "another setting"

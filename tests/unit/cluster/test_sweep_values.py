@@ -49,3 +49,16 @@ def test_an_older_run_is_found_by_the_values_that_it_has_stored(tmp_path):
     again = plan_sweep(sweep, None, common, tmp_path, resume=False)
     assert [run.name for run in again] == [run.name for run in runs]
     assert again[0].config.model.args["x"] == {"0": 1.0, "revision": 1.234e59}
+
+
+@pytest.mark.parametrize(
+    ("axis", "values"),
+    [
+        ('model.args.x="1234e56",\'007\',7,"null"', ["1234e56", "007", 7, "null"]),
+        ('model.args.x="{a: 1}","{a: 2}"', [{"a": 1}, {"a": 2}]),
+        ("'model.args.x=\"1\",2'", ["1", 2]),
+    ],
+)
+def test_quotes_make_text_unless_they_hold_a_word_together(axis, values):
+    tasks = read_sweep(f"seed=0 {axis} %2").tasks
+    assert [load_config(None, [*COMMON, *task.settings]).model.args["x"] for task in tasks] == values

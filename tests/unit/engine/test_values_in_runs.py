@@ -1,6 +1,7 @@
 """A run's functions get their arguments as written, and its folder states what it has trained with."""
 
 import json
+from collections import Counter
 from datetime import date
 
 import pytest
@@ -11,10 +12,12 @@ import hpc_fl
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.values import same_value
+from hpc_fl.core.outputs import replace_durably
 from hpc_fl.engine.report.folder import read_run
 from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session import batch_job
 from hpc_fl.engine.session.worker import configuration_facts
-from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.errors import ConfigError, DataError, HpcFlError
 
 SEEN = []
 WRITTEN = '{0: 1.0, revision: "1234e56", day: 2026-01-02, limits: [.inf, .nan], tags: !!set {a}}'
@@ -142,3 +145,67 @@ def test_a_run_on_other_data_is_not_titled_digits_but_is_found_by_that_name(tmp_
         "breast_cancer",
         "mine",
     ]
+
+
+def samples(x=None):
+    SEEN.append(x)
+    inputs = torch.randn(20, 30, generator=torch.Generator().manual_seed(0))
+    return inputs, torch.arange(20) % 2, inputs[:4] + 1, torch.arange(4) % 2
+
+
+def test_an_older_run_keeps_the_arguments_of_a_sites_data(tmp_path):
+    def config(rounds):
+        data = {"name": f"{__name__}:samples", "local": True, "args": {"x": {0: 1.0}}}
+        return hpc_fl.make_config({"data": data, "model": "logistic", "rounds": rounds}, QUIET[2:])
+
+    hpc_fl.train(config(1), run_dir=tmp_path)
+    make_format_15(tmp_path)
+    edit(tmp_path, " 0: 1.0", " '0': 1.0")
+    SEEN.clear()
+    hpc_fl.train(config(2), run_dir=tmp_path, resume=True)
+    assert has_seen_only({"0": 1.0})
+
+
+def test_a_script_in_a_job_continues_the_run_of_an_earlier_release(tmp_path, monkeypatch):
+    hpc_fl.train(settings(), run_dir=tmp_path)
+    make_format_15(tmp_path, IN_FORMAT_15)
+    monkeypatch.setattr(batch_job, "job_folder", lambda: tmp_path)
+    monkeypatch.setattr(batch_job, "claim_job_folder", lambda _: False)  # The old release had another digest.
+    monkeypatch.setattr(batch_job, "_FOLDERS_SO_FAR", [])
+    monkeypatch.setattr(batch_job, "_CALLS_SO_FAR", Counter())
+    monkeypatch.setattr(RunDir, "has_completed", lambda _: True)
+    other, _ = batch_job.run_in_job(settings("seed=5"), None, resume=False, all_ranks=True)
+    assert other.parent == tmp_path
+    assert batch_job.run_in_job(settings("rounds=2"), None, resume=False, all_ranks=True) == (tmp_path, True)
+
+
+def test_a_resume_whose_second_write_fails_can_be_repeated(tmp_path, monkeypatch):
+    hpc_fl.train(settings("training.executor=hogwild"), run_dir=tmp_path)
+    written = []
+
+    def fails_the_second(path, data, **options):
+        written.extend(name for name in ("config.yaml", "config.lock.yaml") if name == path.name)
+        if len(written) == 2:
+            raise OSError("the quota is full")
+        replace_durably(path, data, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("hpc_fl.engine.rundir.replace_durably", fails_the_second)
+        with pytest.raises(HpcFlError):
+            hpc_fl.train(settings("training.executor=loop", "rounds=2"), run_dir=tmp_path, resume=True)
+    hpc_fl.train(settings("rounds=2"), run_dir=tmp_path, resume=True)
+    assert RunDir(tmp_path).kept_config().rounds == 2
+
+
+def test_the_lock_is_as_private_as_the_configuration(tmp_path):
+    hpc_fl.train(settings(), run_dir=tmp_path)
+    RunDir(tmp_path).config.chmod(0o600)
+    hpc_fl.train(settings("rounds=2"), run_dir=tmp_path, resume=True)
+    assert RunDir(tmp_path).config_lock.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_resume_names_an_edit_that_its_own_settings_replace(tmp_path, caplog):
+    hpc_fl.train(settings(), run_dir=tmp_path)
+    edit(tmp_path, "\nrounds: 1\n", "\nrounds: 5\n")
+    hpc_fl.train(settings("rounds=2"), run_dir=tmp_path, resume=True)
+    assert "config.yaml for rounds" in caplog.text

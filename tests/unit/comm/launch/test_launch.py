@@ -362,3 +362,10 @@ def test_mpiruns_options_keep_the_sites_parameters(bin_folder, monkeypatch):
     command = mpirun_command(10_000, ["x"], ulfm=True)
     assert "^hcoll,han,cuda" in command
     assert "mpi_yield_when_idle" not in command
+
+
+def test_a_sites_list_of_collectives_loses_those_that_do_not_survive_a_failure(bin_folder, monkeypatch):
+    stand_in(bin_folder, OPEN_MPI_5)
+    (bin_folder / "site.conf").write_text("coll = han,tuned,basic\n")
+    monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(bin_folder / "site.conf"))
+    assert "tuned,basic" in mpirun_command(2, ["x"], ulfm=True)
