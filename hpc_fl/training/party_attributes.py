@@ -48,8 +48,6 @@ class AttributeRules:
         set_by_forward: The places that ``forward`` has set in a trial, unless it has also attached a hook.
         copies: The number of parties whose tensors one device may have to keep.
         local_ranks: The number of ranks that share the host's memory.
-        is_alone: Whether only one party and the run's evaluations call the module, which sets no attribute
-            in a trial.
         has_callbacks: Whether the user's callbacks may call the model between two parties.
         has_function: Whether a local training function trains the parties.
         may_stay: Whether parties move between ranks although the user has not asked for that.
@@ -63,7 +61,6 @@ class AttributeRules:
     set_by_forward: frozenset[Place] = frozenset()
     copies: int = 1
     local_ranks: int = 1
-    is_alone: bool = False
     has_callbacks: bool = False
     has_function: bool = False
     may_stay: bool = False
@@ -77,7 +74,7 @@ class PartyAttributes:
     Attributes:
         rules: The rules for :meth:`enter` and :meth:`leave`, which do nothing without them.
         kept: Each party's values.
-        states: What a checkpoint holds of them. :meth:`saved` brings this up to date.
+        states: What a checkpoint holds of them.
     """
 
     def __init__(self, model: FlatModel) -> None:
@@ -99,12 +96,12 @@ class PartyAttributes:
 
     def enter(self, party: int) -> None:
         """Give the module the attributes of ``party``."""
-        if self.rules is not None and not (self.rules.is_alone and self._occupant == party):
+        if self.rules is not None:
             self._load(party)
             self._occupant = party
 
     def leave(self, party: int, round_: int, undo: Callable[[], list[Place]] | None = None) -> bool:
-        """Keep what ``party`` has set. Return whether it may have set anything.
+        """Keep what ``party`` has set. Return whether it has set anything.
 
         Args:
             party: The party that has entered, and whose weights the model holds.
@@ -115,9 +112,7 @@ class PartyAttributes:
             ModelError: If the party's attributes cannot be kept from the other parties, or are too large.
             ConfigError: If the party has set an attribute, and may train on another rank next.
         """
-        if self.rules is None:
-            return False
-        return self.rules.is_alone or self._take(party, round_, undo)
+        return self.rules is not None and self._take(party, round_, undo)
 
     def clear(self) -> None:
         """Remove what parties and evaluations have set from the module, but not what callbacks have."""
@@ -175,14 +170,8 @@ class PartyAttributes:
         while self._hooks:
             self._hooks.pop().remove()
 
-    def saved(self) -> PartyStates:
-        """Return the parties' packed plain values, for a checkpoint."""
-        if self._occupant is not None and self.rules is not None and self.rules.is_alone:
-            self._take(self._occupant)
-        return self.states
-
     def restore(self, states: PartyStates) -> None:
-        """Load a result of :meth:`saved`, and warn of the attributes that it lacks."""
+        """Load the ``states`` of a checkpoint, and warn of the attributes that they lack."""
         self._occupant = None
         if self._start is not None:  # A party may have changed the module since the run last looked.
             self._note_callbacks()
@@ -208,7 +197,6 @@ class PartyAttributes:
 
     def copy_of(self, party: int) -> dict[Place, object]:
         """Return a copy of the party's values for another thread, without those that cannot be copied."""
-        self.saved()
         copies = {}
         for place, value in self.kept.get(party, {}).items():
             assert self._start is not None
@@ -232,7 +220,6 @@ class PartyAttributes:
 
     def _note_callbacks(self) -> ObjectState:
         """Note what has been set since the run last looked, and return the record that parties start from."""
-        self.saved()
         if self._start is None:
             self._start = self._record()
             return self._start
@@ -265,7 +252,7 @@ class PartyAttributes:
         for place, value in self.kept.get(party, {}).items():
             self._start.assign(place, value)
 
-    def _take(self, party: int, round_: int = 0, undo: Callable[[], list[Place]] | None = None) -> bool:
+    def _take(self, party: int, round_: int, undo: Callable[[], list[Place]] | None) -> bool:
         start = self._start
         rules = self.rules
         assert start is not None

@@ -106,7 +106,7 @@ class Rounds(ABC):
         add = partial(self.registry.add_party_dict, rollback=True, optional=True)
         add("function", self.buffers.function_state)
         attributes = buffers.attributes
-        self.registry.add_parties("attributes", attributes.saved, attributes.restore, optional=True)
+        self.registry.add_parties("attributes", lambda: attributes.states, attributes.restore, optional=True)
         self.registry.rollback.track(attributes.states)
         self.registry.rollback.track_replaced(attributes.kept)
         placement = optimizer_placement(self.model, optimizer)

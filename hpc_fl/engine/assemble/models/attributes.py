@@ -133,17 +133,12 @@ def attribute_rules(
         calls.require_no_growth()
         return calls.carried(keeps_plain=keeps == "plain")
 
-    # In these cases, the run must act on the module after each of the party's rounds. A model that sets
-    # attributes needs them back if its update is excluded.
-    may_set_attributes = placed.built.sets_attributes or is_stored
-    needs_walk = may_set_attributes or has_function or has_callbacks or resets or is_private(config)
     return AttributeRules(
         keeps=keeps,
         resets=resets,
         set_by_forward=found.places,
         copies=max(1, min(len(store.party_ids), visits // transport.size)),
         local_ranks=transport.local_size,
-        is_alone=not (shares_module or needs_walk or config.mode.trains_in_background),
         has_callbacks=has_callbacks,
         has_function=has_function,
         may_stay=moves and not (config.comm.move_parties or is_stored),
