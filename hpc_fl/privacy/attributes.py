@@ -69,19 +69,19 @@ class AttributeTrial:
     def carried(self, *, keeps_plain: bool) -> set[Place]:
         """Return the plain values that later steps read, and raise ModelError if they read anything else."""
         with trial(self.model.module):  # The trials inside it make no copy of the weights.
-            if self._outputs_with(self.changes())[0] is _FAILED:
+            if self.outputs_with(self.changes())[0] is _FAILED:
                 # What the party has left may suit only its batch size, so the batch leaves its own instead.
                 self.start.restore(plain_places(self.changes()))
                 self.call()
             changes = self.changes()
             plain = plain_places(changes) if keeps_plain else set()
             counters = self._counters()
-            expected = self._outputs_with(changes)
-            if are_close(expected, self._outputs_with(plain & counters)):
+            expected = self.outputs_with(changes)
+            if are_close(expected, self.outputs_with(plain & counters)):
                 return counters
-            if are_close(expected, self._outputs_with(plain)):
+            if are_close(expected, self.outputs_with(plain)):
                 return counters | plain
-            if not are_close(expected, self._outputs_with(changes)):  # The outputs are random.
+            if not are_close(expected, self.outputs_with(changes)):  # The outputs are random.
                 return counters
         names = sorted(set(map(str, changes.keys() - plain)))
         raise self._refusal(f"keeps {few(names)} from one call for the next")
@@ -102,7 +102,7 @@ class AttributeTrial:
         plain = plain_places(first) & plain_places(second)
         return {place for place in plain if _as_text(first[place].value) != _as_text(second[place].value)}
 
-    def _outputs_with(self, keep: Collection[Place]) -> list[object]:
+    def outputs_with(self, keep: Collection[Place]) -> list[object]:
         """Return the outputs in the present mode and in evaluation, with only the attributes in ``keep``."""
         outputs = []
         for evaluates in (False, True):

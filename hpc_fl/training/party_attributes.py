@@ -280,13 +280,11 @@ class PartyAttributes:
             )
         self._dropped = changes.keys() - own.keys()
         shown = self.kept[party]
-        if undo is not None:
-            # Whatever else a function has left may hold samples, so no evaluation and no model file sees it.
-            # A callback does, because it may change the value for all parties.
-            hidden = {place for place, value in shown.items() if not isinstance(value, int | float)}
-            self._dropped |= hidden
-            if not rules.has_callbacks:
-                shown = {place: shown[place] for place in shown.keys() - hidden}
+        if undo is not None and not all(isinstance(value, int | float) for value in shown.values()):
+            # What a function has left may hold samples, so no evaluation and no model file sees it, nor the
+            # numbers that may describe it. A callback does, because it may change a value for all parties.
+            self._dropped = set(changes)
+            shown = shown if rules.has_callbacks else {}
         for place, value in shown.items():
             if undo is not None or value is not changes[place].value:
                 start.assign(place, value)

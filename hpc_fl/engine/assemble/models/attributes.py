@@ -19,8 +19,10 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore, Request
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.placed_model import PlacedModel
+from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.trials.object_state import ObjectState, Place
+from hpc_fl.models.trials.set_up import are_close
 from hpc_fl.models.trials.undo import trial
 from hpc_fl.privacy.attributes import AttributeTrial
 from hpc_fl.training.party_attributes import AttributeRules, is_attachment, state_names, without_matches
@@ -72,6 +74,8 @@ def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_pr
             with suppress(Exception), torch.enable_grad(), eager_trial():
                 model.run(batch.inputs, batch.targets)
             changes = without_matches(start.changes(), resets)
+            if not (placed.before.resumed or SHARED_ATTRIBUTES in accepted):
+                _require_no_cached_graph(AttributeTrial(model, start, second, (), advice), config)
             if not state_costs_privacy:
                 attaches = any(is_attachment(place, change.value) for place, change in changes.items())
                 # A stored run that asks for moving parties has been allowed to move them.
@@ -145,6 +149,18 @@ def attribute_rules(
         refusal_advice=advice if separates else None,
         check=check if is_checked else None,
     )
+
+
+def _require_no_cached_graph(calls: AttributeTrial, config: Config) -> None:
+    """Raise ModelError if a layer with PyG's ``cached=True`` would score another party's graph."""
+    module = calls.model.module
+    layers = {change.layer for change in calls.changes().values()}
+    caching = sorted(name for name in layers if getattr(module.get_submodule(name), "cached", None) is True)
+    if caching and not are_close(calls.outputs_with(calls.changes()), calls.outputs_with(())):
+        raise ModelError(
+            f"layer {few(caching)} has cached=True, so every graph would be scored with the edges of one "
+            f"party. Build it with cached=False. {how_to_accept(SHARED_ATTRIBUTES, config.accept)}"
+        )
 
 
 def _private_resets(config: Config) -> tuple[str, ...]:
