@@ -90,19 +90,20 @@ def _folder_of_call(job: Path, config: Config) -> Path:
 
 
 def _unclaimed_runs(job: Path) -> list[RunDir]:
-    """Return the runs of the job's earlier starts that no call has continued, in the order of their calls."""
+    """Return the runs of the job's earlier starts that no call has continued."""
     folders = list(job.glob("run-????????*"))
     if "--run-dir" not in sys.argv:
         folders.append(job)
     runs = (RunDir(folder) for folder in folders if folder not in _FOLDERS_SO_FAR)
-    return sorted((run for run in runs if run.holds_run()), key=lambda run: run.versions.stat().st_mtime)
+    return [run for run in runs if run.holds_run()]
 
 
 def _run_of_an_earlier_release(job: Path, config: Config) -> Path | None:
     """Return the first such run that these settings continue. A release with other keys had other digests."""
-    for run in _unclaimed_runs(job):
-        if run.facts().get("format") != FORMAT:
-            with suppress(ConfigError):
+    runs = (run for run in _unclaimed_runs(job) if run.versions.exists())
+    for run in sorted(runs, key=lambda run: run.versions.stat().st_mtime):
+        with suppress(ConfigError):
+            if run.facts().get("format") != FORMAT:
                 config_for_resume(run, config, run.facts()[GIVEN])
                 return run.path
     return None
