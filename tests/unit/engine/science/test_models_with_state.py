@@ -243,7 +243,14 @@ def test_what_a_tuple_without_a_length_holds_is_the_partys_own(train):
         module.label = Irrep([[]])
         return module
 
-    assert train(model, local=lambda module, *_: module.label[0].append(1)).model.label[0] == [1, 1]
+    lengths = []
+
+    def local(module, *_):
+        module.label[0].append(1)
+        lengths.append(len(module.label[0]))
+
+    assert train(model, local=local).model.label[0] == []
+    assert lengths == [1, 1, 1, 2, 2, 2]
 
 
 @pytest.mark.parametrize(
