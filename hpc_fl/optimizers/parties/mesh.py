@@ -7,6 +7,7 @@ import warnings
 from datetime import timedelta
 from itertools import count
 from typing import Any, Final, cast
+from weakref import WeakSet
 
 import torch
 from torch import distributed as dist
@@ -31,6 +32,8 @@ _GLOO_COSTS: Final = (
 )
 _comparisons: Final = count()
 """Numbers this process's comparisons of GPUs, because a store keeps the keys of earlier ones."""
+_started_for_gpus: Final[WeakSet[dist.ProcessGroup]] = WeakSet()
+"""The default groups whose backend party_mesh has chosen. A later call does not blame the script for them."""
 
 
 def party_mesh(
@@ -55,7 +58,9 @@ def party_mesh(
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
     if not dist.is_initialized():
         start_distributed(timeout, on_gpus=device == "cuda")
-    elif device == "cuda":
+        if device == "cuda":
+            _started_for_gpus.add(dist.distributed_c10d._get_default_group())
+    elif device == "cuda" and dist.group.WORLD not in _started_for_gpus:
         _check_script_group()
     world = dist.distributed_c10d._get_default_group()
     backend = _GPU_BACKEND if device == "cuda" and uses_nccl(world) else "gloo"
