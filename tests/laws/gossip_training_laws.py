@@ -125,8 +125,12 @@ def law_pairs_average_in_no_order(transport: Transport, folder: Path) -> None:
     changes = {"strategy": "adpsgd", "parties": size, "partition": "shuffle", "evaluate": {"every": 1}}
     session = gossip(transport, folder / "run", exchange={"topology": "complete"}, **changes, rounds=6)
     assert len(set(allgather_bytes(transport, params_of(session).numpy().tobytes()))) == 1
+    session.close()
     alone = gossip(transport, folder / "alone", exchange={"topology": "complete"}, **changes, rounds=1)
-    gossip(transport, folder / "run", exchange={"topology": "complete"}, **changes, rounds=7, resume=True)
+    alone.close()
+    gossip(
+        transport, folder / "run", exchange={"topology": "complete"}, **changes, rounds=7, resume=True
+    ).close()
     if transport.rank == 0:
         first, last = (read_jsonl(folder / name / "metrics.jsonl")[-1] for name in ("alone", "run"))
         assert last["round"] == 7
