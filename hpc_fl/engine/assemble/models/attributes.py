@@ -31,7 +31,7 @@ _TRIAL_SAMPLES: Final = 4
 
 
 class FoundState(NamedTuple):
-    """What a trial call has set in the model's attributes.
+    """The model's attributes that a trial call has set.
 
     Attributes:
         names: The attributes that each party must keep, which tie it to its rank and end an amplification.
