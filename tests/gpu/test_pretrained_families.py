@@ -10,7 +10,7 @@ from laws.batch_runs import QUIET, weights
 
 import hpc_fl
 
-pytestmark = pytest.mark.gpus(2)
+pytestmark = [pytest.mark.gpus(2), pytest.mark.not_in_ci]
 
 SAMPLES = 7  # The last batch is short.
 GENERATOR = torch.Generator().manual_seed(0)
@@ -153,7 +153,6 @@ def whole_and_split(folder, model, columns, parallel=None, **functions):
     return results
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     "family", [name if name == "gpt2" else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
 )
@@ -169,7 +168,6 @@ def test_a_family_trains_to_the_same_weights_whole_and_split(family, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_checkpointed_lora_with_dropout_trains_as_whole(reentrant, tmp_path):
     from peft import LoraConfig, PeftModel, get_peft_model
@@ -216,7 +214,6 @@ def test_a_cache_that_the_layers_fill_keeps_the_mode_out_of_them(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("family", ["llama", "t5"])
 def test_an_evaluation_may_generate(family, tmp_path):
     texts = []

@@ -1,4 +1,4 @@
-"""Select a fixed part of each test's grid of parameters, unless ``HPC_FL_FULL_GRIDS=1`` asks for all of it.
+"""Select a part of each test's grid of parameters, unless ``HPC_FL_FULL_GRIDS=1`` asks for all of it.
 
 Markers reduce a grid first:
 
@@ -8,15 +8,17 @@ Markers reduce a grid first:
 
 The recorded costs (costs.py) decide among the rest. A case without a record always runs.
 
-- Each function keeps its cheapest cases within a budget, and at least one. These are CI's tests.
-  ``@pytest.mark.every_case`` keeps the costly cases too.
-- Of those, each file's cheapest within a budget are the quick tests, and the others are marked slow.
+- The quick tests are fixed: each file's cheapest cases within a budget. The others are marked slow.
   ``@pytest.mark.quick`` makes a costly test quick.
+- CI adds cases that :data:`SEED` draws from each function, within a budget, and at least one.
+  ``every_case``, ``not_in_ci`` and ``alternates`` overrule the draw.
 """
 
 import heapq
+import math
 import os
 import random
+import statistics
 from collections import Counter, defaultdict
 from itertools import chain, combinations
 
@@ -25,7 +27,10 @@ import pytest
 from support import costs
 
 FULL = os.environ.get("HPC_FL_FULL_GRIDS") == "1"
-# CONTRIBUTING.md has the time limits that these budgets serve.
+SEED = 15
+"""Draws CI's cases. It is the number of releases in tests/released, so each release advances it."""
+_FIXED_SEED = 0
+# tests/README.md has the time limits that these budgets serve.
 FUNCTION_SECONDS = 0.3
 SHORT_LIST_SECONDS = 0.7
 SHORT_LIST = 5
@@ -34,6 +39,8 @@ FILE_SECONDS = 0.5
 NEVER_QUICK = ("slow", "root", "horovod", "mpich")
 MARKERS = (
     "every_case: CI runs each case, whatever it costs",
+    "not_in_ci: runs only with --ignore-costs or in a full run, unless it is also marked every_case",
+    "alternates(turn): CI runs this long job only while the seed is even (0), or odd (1)",
     "quick: is among the quick tests, whatever it costs",
     "pairwise: each pair of the parameters' values runs at least once",
     "wide(*names, times=1): each value of the named parameters, by default of all, runs this often",
@@ -57,33 +64,81 @@ def select(items, *, by_cost=True):
     for item in items:
         if FULL or not item.get_closest_marker("full_grid"):
             cases_by_function[item.path, getattr(item, "originalname", item.name)].append(item)
-    kept = set()
+    quick = _quick_cases(cases_by_function.values())
+    kept = set(quick)
     for cases in cases_by_function.values():
-        reducing_marker = cases[0].get_closest_marker("pairwise") or cases[0].get_closest_marker("wide")
-        chosen = _cover(cases) if reducing_marker and not FULL else cases
-        if by_cost and not FULL and not cases[0].get_closest_marker("every_case"):
-            seconds = SHORT_LIST_SECONDS if len(chosen) <= SHORT_LIST else FUNCTION_SECONDS
-            chosen = costs.within(chosen, seconds, at_least=1)
-        kept.update(chosen)
+        if FULL:
+            kept.update(cases)
+        elif not by_cost:
+            kept.update(_cover(cases, _FIXED_SEED), _cover(cases, SEED))
+        elif _has_turn(cases[0]):
+            kept.update(_drawn_cases(cases, quick))
     selected = [item for item in items if item in kept]
-    _mark_slow(selected)
+    for item in selected:
+        if item not in quick:
+            item.add_marker(pytest.mark.slow)
     return selected
 
 
-def _mark_slow(items):
-    """Mark the cases that exceed their file's share of the quick tests."""
+def _has_turn(case):
+    """Return whether CI runs the case's function under the present seed."""
+    if alternates := case.get_closest_marker("alternates"):
+        return alternates.args[0] == SEED % 2
+    return bool(case.get_closest_marker("every_case")) or not case.get_closest_marker("not_in_ci")
+
+
+def _budget(cases):
+    """Return the seconds that a function with these cases may take."""
+    if cases[0].get_closest_marker("every_case"):
+        return math.inf
+    return SHORT_LIST_SECONDS if len(cases) <= SHORT_LIST else FUNCTION_SECONDS
+
+
+def _quick_cases(functions):
+    """Return the quick tests among the cases of each function. They do not depend on the seed."""
+    quick = set()
     cases_by_file = defaultdict(list)
-    for item in items:
-        if not any(map(item.get_closest_marker, (*NEVER_QUICK, "quick"))):
-            cases_by_file[item.path].append(item)
+    for cases in functions:
+        if cases[0].get_closest_marker("alternates") or not _has_turn(cases[0]):
+            continue
+        cover = _cover(cases, _FIXED_SEED)
+        for case in costs.within(cover, _budget(cover), at_least=1):
+            if any(map(case.get_closest_marker, NEVER_QUICK)):
+                continue
+            if case.get_closest_marker("quick"):
+                quick.add(case)
+            else:
+                cases_by_file[case.path].append(case)
     for cases in cases_by_file.values():
-        for case in set(cases).difference(costs.within(cases, FILE_SECONDS)):
-            case.add_marker(pytest.mark.slow)
+        quick.update(costs.within(cases, FILE_SECONDS))
+    return quick
 
 
-def _cover(cases):
+def _drawn_cases(cases, quick):
+    """Return the cases of one function that CI runs beside the quick ones."""
+    fixed_cover = _cover(cases, _FIXED_SEED)
+    drawn = [case for case in fixed_cover if costs.seconds_of(case) is None]
+    recorded = {case: costs.seconds_of(case) for case in cases if costs.seconds_of(case) is not None}
+    if not recorded:
+        return drawn
+    typical_seconds = statistics.mean(recorded.values())  # Only earlier covers have been measured.
+    left = _budget(fixed_cover) - sum(recorded.get(case, 0) for case in cases if case in quick)
+    candidates = [case for case in _cover(cases, SEED) if case not in quick and case not in drawn]
+    # Each case has a draw of its own, so that adding a case does not shuffle the others.
+    candidates.sort(key=lambda case: random.Random(f"{SEED} {case.nodeid}").random())
+    for place, case in enumerate(candidates):
+        seconds = recorded.get(case, typical_seconds)
+        if place == 0 or seconds <= left:  # Otherwise a case above the budget would never run.
+            drawn.append(case)
+            left -= seconds
+    return drawn
+
+
+def _cover(cases, seed):
     """Choose cases greedily, until each value or pair of values is in as many of them as is wanted."""
     wide = cases[0].get_closest_marker("wide")
+    if FULL or not (wide or cases[0].get_closest_marker("pairwise")):
+        return cases
     features = [_features(case.callspec.params, wide) for case in cases]
     times = wide.kwargs.get("times", 1) if wide else 1
     occurrences = Counter(chain.from_iterable(features))
@@ -95,7 +150,7 @@ def _cover(cases):
 
     # Ties go by a seeded draw, so that all ranks and all runs choose alike. Gains only fall, so a case that
     # is still the best after its gain has been updated is the best of all.
-    draw = random.Random(0)
+    draw = random.Random(seed)
     heap = [(-gain(place), draw.random(), place) for place in range(len(cases))]
     heapq.heapify(heap)
     chosen = []

@@ -8,7 +8,7 @@ from support.jobs import finish, free_ports, start
 
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
-pytestmark = [pytest.mark.usefixtures("mpi"), pytest.mark.slow, pytest.mark.every_case]
+pytestmark = [pytest.mark.usefixtures("mpi"), pytest.mark.slow]
 
 CONNECT = """
 from hpc_fl.comm import runtime

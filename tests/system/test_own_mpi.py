@@ -4,7 +4,7 @@ import pytest
 from support import fork_server
 from support.jobs import mpirun
 
-pytestmark = [pytest.mark.usefixtures("mpi", "forked"), pytest.mark.every_case]
+pytestmark = [pytest.mark.usefixtures("mpi", "forked")]
 
 START = "from mpi4py import MPI\n"
 EVERY_INTERFACE = """

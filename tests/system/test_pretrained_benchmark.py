@@ -19,9 +19,11 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("mpi", "forked"),
     pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers"),
+    pytest.mark.not_in_ci,
 ]
 
 
+@pytest.mark.every_case
 def test_the_quick_benchmark_trains_alike_by_the_loop_and_by_train(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.setattr(pretrained, "TIME_LIMIT", 100)

@@ -219,6 +219,7 @@ def test_plot_and_table_show_every_scheme(tmp_path: Path, capsys: pytest.Capture
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.not_in_ci
 def test_a_small_benchmark_from_end_to_end(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,8 +5,11 @@ import pytest
 from benchmarks import dp_sgd
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 @pytest.mark.slow
+@pytest.mark.every_case
 def test_poisson_dp_sgd_is_about_as_accurate_as_opacus_at_epsilon_1():
     pytest.importorskip("opacus")
     options = "epsilon=1 epochs=10 batches=3 lr=4 tuning=1 seeds=3 times=1 model=linear"

@@ -18,6 +18,8 @@ from benchmarks.faults.workloads import WORKLOADS, checked_run
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 def model(round_):
     return {"global": np.full(3, round_, np.float32)}

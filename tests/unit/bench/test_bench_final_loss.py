@@ -14,6 +14,8 @@ from benchmarks.final_loss.tasks import TASKS
 from benchmarks.nodes.simulation import simulate
 from hpc_fl.errors import ConfigError, DataError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 @pytest.fixture
 def text(tmp_path):
@@ -172,6 +174,7 @@ def test_bad_options_fail_before_any_training(options, error, message):
 @pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.every_case
 def test_a_short_run_learns_with_and_without_compression(monkeypatch):
     monkeypatch.setitem(TASKS, "cnn", TASKS["cnn"]._replace(ranks=2))
     [(_, mean, sent, against_bf16)] = final_loss.run(

@@ -30,7 +30,7 @@ from hpc_fl.gossip.topology import ring
 N = 25_000_000
 RUNS = Runs(Path(DIGITS), 100, 1, (0, 1, 2))
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.usefixtures("forked"), pytest.mark.not_in_ci]
 
 
 def run_of(accuracy: float) -> dict[str, Any]:
@@ -208,6 +208,7 @@ def test_a_part_of_the_grid_runs_its_baselines_first_and_compresses_the_allreduc
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.every_case
 def test_short_exchanges_from_end_to_end() -> None:
     (records,) = gossip.run({"where": "small", "exchanges": "20"})
     assert [record.case.partition(",")[0] for record in records] == list(SHORT)

@@ -3,9 +3,12 @@
 import math
 from dataclasses import replace
 
+import pytest
 from laws.horovod_ranks import on_ranks
 
 from benchmarks.gossip import adam
+
+pytestmark = pytest.mark.not_in_ci
 
 COMPENSATED = "ring, compensated"
 

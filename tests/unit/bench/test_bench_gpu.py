@@ -10,6 +10,8 @@ from benchmarks.gpu import device, jobs, simulate
 from benchmarks.gpu.workers import Run, work
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 @pytest.fixture(autouse=True)
 def _without_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,6 +35,7 @@ def test_a_wrong_call_is_refused_before_anything_runs(options: dict[str, str], m
         next(gpu.run(options))
 
 
+@pytest.mark.every_case
 def test_the_report_names_the_versions_and_times_each_kernel() -> None:
     machine, *kernels = (record for part in gpu.run({"size": "tiny", "case": "kernels"}) for record in part)
     assert all(name in machine.case for name in ("Python", "torch", "CuPy"))

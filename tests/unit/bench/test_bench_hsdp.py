@@ -11,9 +11,12 @@ from benchmarks.hsdp.llama import DEFAULT, PLAIN, unigram_loss
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.errors import ConfigError, DataError
 
-pytestmark = pytest.mark.skipif(
-    not (find_spec("transformers") and hasattr(torch.optim, "Muon")), reason="needs transformers and Muon"
-)
+pytestmark = [
+    pytest.mark.skipif(
+        not (find_spec("transformers") and hasattr(torch.optim, "Muon")), reason="needs transformers and Muon"
+    ),
+    pytest.mark.not_in_ci,
+]
 
 
 @pytest.fixture
@@ -67,6 +70,7 @@ def test_bad_options_fail_before_any_training(options, error, message):
 @pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi", "forked")
+@pytest.mark.every_case
 def test_the_default_meets_the_byte_target_on_a_hosts_interface(text, need):
     reason = netns.unavailable_reason("none")
     need(not reason, reason)

@@ -14,8 +14,11 @@ from benchmarks.language.sweep import TRIALS
 from hpc_fl.config import load_config
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 @pytest.mark.slow
+@pytest.mark.every_case
 def test_each_method_is_compared_with_an_exchange_after_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

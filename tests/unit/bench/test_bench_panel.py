@@ -16,6 +16,8 @@ from benchmarks.panel.stored import Baseline
 from hpc_fl.bench import run_benchmark
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
+
 
 def test_the_last_release_has_a_score_for_every_run_of_the_panel():
     codecs = panel.ROW_CODECS
@@ -74,6 +76,7 @@ def test_a_row_may_have_as_many_false_warnings_as_its_baseline(tmp_path, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
 def test_the_panel_fails_against_a_release_that_had_half_the_loss(tmp_path):
     options = ["rows=short", "codecs=onebit", "seeds=0", "jobs=1"]
     file = tmp_path / "scores.json"

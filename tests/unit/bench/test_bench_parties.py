@@ -5,6 +5,8 @@ import pytest
 from benchmarks import parties
 from hpc_fl.cluster.netlab import namespaces as netns
 
+pytestmark = pytest.mark.not_in_ci
+
 pytest.importorskip("transformers")
 
 
@@ -22,6 +24,7 @@ def test_each_case_judges_the_mean_loss_by_its_own_target(text, monkeypatch):
 
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi", "forked")
+@pytest.mark.every_case
 def test_one_bit_puts_an_eighteenth_of_the_bytes_on_a_hosts_interface(text, need):
     reason = netns.unavailable_reason("1gbit")
     need(not reason, reason)

@@ -13,6 +13,8 @@ from benchmarks.pretrained import job as program
 from benchmarks.pretrained.job import TINY, Job, Measurement, folder_bytes, token_rows
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
+pytestmark = pytest.mark.not_in_ci
+
 MEASURED = Measurement(2.0, [30.0, 10.0, 20.0], 1.0, 5_000_000, 3_000_000, 4.0, 1000, "gloo", [9.0, 0.5, 0.4])
 needs_transformers = pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers")
 

@@ -13,7 +13,10 @@ from hpc_fl.engine.assemble import make_dataset, make_partition
 from hpc_fl.engine.assemble.parts import make_cohort
 from hpc_fl.errors import ConfigError
 
+pytestmark = pytest.mark.not_in_ci
 
+
+@pytest.mark.every_case
 def test_the_benchmark_runs_the_shipped_recipe():
     recipe = hpc_fl.load_config(Path(__file__).parents[3] / "configs/papers/fedavg_mnist.yaml")
     keys = {*SETTINGS, "strategy", "exchange"}

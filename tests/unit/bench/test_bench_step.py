@@ -1,7 +1,11 @@
 """The targets of ``benchmarks.step``."""
 
+import pytest
+
 from benchmarks.step import ddp_records, overhead
 from benchmarks.step.ddp_hooks import DDP, DENSE, WRAPPERS
+
+pytestmark = pytest.mark.not_in_ci
 
 
 def test_compression_is_held_to_ddp_and_to_the_fastest_built_in_hook():

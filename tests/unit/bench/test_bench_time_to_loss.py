@@ -46,7 +46,7 @@ SIZES = {"steps": 2, "batch": 4, "tokens": 4, "tuning": 7, "held_out": 9}
 TASK = Task(**SIZES)
 RUN = Run(Setting("compensated", 1e-4, {"ratio": 0.01}), 0, "held_out", 4, 1.0)
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.usefixtures("forked"), pytest.mark.not_in_ci]
 
 
 def write_data(folder):
@@ -332,6 +332,7 @@ def test_missing_transformers_gives_the_install_command(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
 def test_every_method_trains_on_two_ranks_and_a_second_run_trains_nothing(tmp_path, monkeypatch):
     write_data(tmp_path)
     job = Path(__file__).with_name("time_to_loss_job.py")

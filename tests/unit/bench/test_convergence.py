@@ -32,7 +32,7 @@ NEAR = 3.0
 MILDER = ("topk10", "fp16", "bf16", "onebit")
 """These lose less than topk1, qsgd4 and signsgd, which take the same paths."""
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.usefixtures("forked"), pytest.mark.not_in_ci]
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -72,6 +72,7 @@ def test_topk_at_one_percent_loses_accuracy_without_error_feedback(dense: float,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.every_case
 def test_the_benchmark_runs_from_end_to_end(tmp_path: Path) -> None:
     path = tmp_path / "small.yaml"
     path.write_text(yaml.safe_dump(SMALL))
