@@ -2,9 +2,9 @@
 # Runs ruff, the format check and the tests. Creates .venv if necessary.
 #
 #   bash scripts/test.sh                 the quick tests, which need no root and install nothing outside .venv
-#   bash scripts/test.sh --all           every test function with its cheaper cases, mypy and the docs; builds Horovod
+#   bash scripts/test.sh --all           the cases that this release's seed draws, mypy and the docs; builds Horovod
 #                                        and, as root, installs system packages
-#   bash scripts/test.sh --full          like --all, but with every case instead of a fixed selection
+#   bash scripts/test.sh --full          like --all, but with every case instead of a drawn selection
 #   bash scripts/test.sh --record        like --all, but also runs the costly cases, and writes the costs by which the
 #                                        cases are selected into tests/support/costs.json
 #   bash scripts/test.sh --null-cuda     the device tests and a step's cost on CUDA builds of torch and CuPy, without a

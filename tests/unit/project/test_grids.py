@@ -1,10 +1,13 @@
-"""The selection from a grid keeps each pair of values or the cheap cases, and full grids stay available."""
+"""The selection from a grid keeps each pair of values or a drawn part, and full grids stay available."""
 
 from itertools import combinations, product
 from types import SimpleNamespace
 
 import pytest
 from support import costs, grids
+from support.jobs import ROOT
+
+COMMITTED_SEED = grids.SEED
 
 
 class Case:
@@ -13,10 +16,10 @@ class Case:
     path = "file"
     name = "test"
     originalname = "test"
-    nodeid = "file::test"
 
     def __init__(self, values, *markers):
         self.values = values
+        self.nodeid = f"file::test[{values}]"
         self.callspec = SimpleNamespace(params=dict(zip("abcd", values, strict=False)))
         self.markers = {marker.name: marker for marker in markers}
 
@@ -30,6 +33,7 @@ class Case:
 @pytest.fixture(autouse=True)
 def _reduced(monkeypatch):
     monkeypatch.setattr(grids, "FULL", False)
+    monkeypatch.setattr(grids, "SEED", 0)
 
 
 def select(rows, *markers):
@@ -89,17 +93,53 @@ def timed(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("seconds", "in_ci", "quick"),
+    ("seconds", "quick", "budget"),
     [
-        ([8, 2, 4, 1], [2, 4, 1], [2, 1]),
-        ([8, 2, 4, 1, 9, 9], [2, 1], [2, 1]),
-        ([90, 70, 80], [70], []),
-        ([90, None, 70, None], [None, 70, None], [None, None]),
+        ([8, 2, 4, 1], [2, 1], 10),
+        ([8, 2, 4, 1, 9, 1.5, 1.75], [1, 1.5], 5),
+        ([90, 70, 80], [], 10),
+        ([90, None, 70, None], [None, None], 10),
     ],
     ids=["a short list", "a long list", "one of every function", "all without a record"],
 )
-def test_the_recorded_costs_decide_the_tiers(timed, seconds, in_ci, quick):
-    assert timed(seconds) == (in_ci, quick)
+def test_the_seeds_draw_every_case_within_the_budget_and_the_quick_ones_stay(
+    timed, monkeypatch, seconds, quick, budget
+):
+    seen = set()
+    for seed in range(40):
+        monkeypatch.setattr(grids, "SEED", seed)
+        in_ci, found_quick = timed(seconds)
+        assert (in_ci, quick) == timed(seconds)
+        assert len(in_ci) > len(found_quick)
+        assert len(in_ci) == len(quick) + 1 or sum(in_ci) <= budget
+        seen.update(in_ci)
+    assert seen == set(seconds)
+
+
+def test_the_seeds_reach_the_unmeasured_cases_of_a_reduced_grid_at_the_cost_of_the_measured(monkeypatch):
+    rows = list(product(range(2), repeat=4))
+    measured = select(rows, pytest.mark.pairwise)
+    monkeypatch.setattr(costs, "seconds_of", lambda case: 9 if case.values in measured else None)
+    seen = set()
+    for seed in range(200):
+        monkeypatch.setattr(grids, "SEED", seed)
+        (drawn,) = select(rows, pytest.mark.pairwise)
+        seen.add(drawn)
+    assert seen == set(rows)
+
+
+def test_each_release_advances_the_seed():
+    assert len(list(ROOT.glob("tests/released/*/keys.txt"))) == COMMITTED_SEED
+
+
+def test_long_jobs_alternate_and_a_benchmark_keeps_only_its_short_run(timed, monkeypatch):
+    assert timed([1], pytest.mark.not_in_ci) == ([], [])
+    assert timed([1], pytest.mark.not_in_ci, pytest.mark.every_case) == ([1], [1])
+    assert timed([1], pytest.mark.not_in_ci, by_cost=False) == ([1], [])
+    for seed in (2, 3):
+        monkeypatch.setattr(grids, "SEED", seed)
+        assert timed([1], pytest.mark.alternates(seed % 2)) == ([1], [])
+        assert timed([1], pytest.mark.alternates(1 - seed % 2)) == ([], [])
 
 
 def test_markers_and_options_overrule_the_costs(timed, monkeypatch):
