@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import torch
@@ -67,6 +67,11 @@ class Slot:
     def tensor(self) -> Tensor:
         tensor: Tensor = self._registry[self._key]
         return tensor
+
+    @staticmethod
+    def tensors(slots: Iterable[Slot]) -> list[Tensor]:
+        """Return the tensors of many slots, without a call for each."""
+        return [slot._registry[slot._key] for slot in slots]
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:

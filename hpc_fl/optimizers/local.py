@@ -178,6 +178,7 @@ class LocalOptimizer(PerStep):
         """Step the wrapped optimiser on ``model.grads``. Parameters without a gradient stay unchanged."""
         self._require_same_parameters()
         for parameter, gradient in zip(self.model.parameters, self.model.grads_by_parameter(), strict=True):
-            parameter.grad = gradient
+            # The user's optimiser may assign to the gradient's .data, so it gets an alias of the view.
+            parameter.grad = None if gradient is None else gradient.detach()
         self.optimizer.step()
         self.model.clear_grads()

@@ -101,6 +101,8 @@ def _match_layouts(optimizer: torch.optim.Optimizer) -> None:
 
     A checkpoint returns contiguous state, and the user's code may assign gradients or ``.data``.
     """
+    if _needs_no_matching(optimizer):
+        return
     for group in optimizer.param_groups:
         if not group.get("fused"):
             continue
@@ -114,6 +116,24 @@ def _match_layouts(optimizer: torch.optim.Optimizer) -> None:
             if not _has_layout_of(gradient, parameter):
                 parameter.grad = _in_layout_of(gradient, parameter)
             _match_state(optimizer.state.get(parameter, {}), parameter)
+
+
+def _needs_no_matching(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether all tensors are plain and contiguous, and the step counts are in place.
+
+    This is the usual case and is checked in every step, so it calls no Python function for each tensor.
+    """
+    groups = [group for group in optimizer.param_groups if group.get("fused")]
+    parameters = [param for group in groups for param in group["params"] if param.grad is not None]
+    gradients: list[Any] = [param.grad for param in parameters]
+    tensors = parameters + gradients
+    for parameter, state in optimizer.state.items():
+        tensors += [state[name] for name in state if name != "step"]
+        if "step" in state:
+            step = state["step"]
+            if step.__class__ is not Tensor or step.dtype != torch.float32 or step.device != parameter.device:
+                return False
+    return set(map(type, tensors)) <= {Tensor, nn.Parameter} and all(map(Tensor.is_contiguous, tensors))
 
 
 def _match_state(state: dict[str, Any], parameter: Tensor) -> None:

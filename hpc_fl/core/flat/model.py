@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from functools import cached_property
+from operator import is_
 from typing import Any
 
 import torch
@@ -146,6 +147,7 @@ class FlatModel:
         self.devices = _devices_of(module)
         self.params = self.values[: self.trainable]
         self._grads: Tensor | None = None
+        self._grad_views: list[Tensor] = []
         self._adopt(parameters | averaged)
 
         self._input_dtype = input_dtype(module)  # asked for once: it takes longer than a small batch
@@ -164,16 +166,22 @@ class FlatModel:
             if not param.requires_grad and holds(name)
         }
         self.changing_frozen = tuple(name for name in self._left_out if name in changing)
-        # For each parameter: its slot in the module, itself, its part on its first device, and the memory
-        # in the flat buffer that this part must keep pointing to.
-        self._places = [
-            (Slot(module, name), param, parts_of(param)[0], parts_of(param)[0].data)
-            for name, param in zip(parameters, self._parameters, strict=True)
-        ]
-        self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
+        self._record_places()
         self._local = {name: Slot(module, name) for name in (*by_rule["local"], *self.changing_frozen)}
         self._unchanged = [Slot(module, name) for name in by_rule["constant"]]
         self.keep_constants()
+
+    def _record_places(self) -> None:
+        """Note where the tensors of ``values`` are, for the checks and copies of each step."""
+        # For each parameter: its slot in the module, its part on its first device, and the memory
+        # in the flat buffer that this part must keep pointing to.
+        self._slots = [Slot(self.module, segment.name) for segment in self.segments]
+        self._first_parts = [parts_of(param)[0] for param in self._parameters]
+        self._memories = [part.data for part in self._first_parts]
+        # For each averaged buffer: its view of `values`, and its slot in the module.
+        self._statistics = [
+            (segment.of(self.values), Slot(self.module, segment.name)) for segment in self.buffer_segments
+        ]
 
     def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
         """Copy the tensors into ``values``, and turn those of its dtype into views of it."""
@@ -285,6 +293,13 @@ class FlatModel:
             self._grads = self.layout[: self.trainable].zeros(dtype=self.dtype)
         return self._grads
 
+    @property
+    def grad_views(self) -> Sequence[Tensor]:
+        """For each of ``segments``, its view of ``grads``. The views are reused, so assign no ``.data``."""
+        if not self._grad_views:
+            self._grad_views = [segment.of(self.grads) for segment in self.segments]
+        return self._grad_views
+
     @torch.no_grad()
     def load(self, source: Tensor) -> None:
         """Copy the vector ``source`` (n,) into the model's parameters and averaged buffers."""
@@ -298,8 +313,7 @@ class FlatModel:
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
             if segment.dtype != self.dtype:
                 as_real(parameter).copy_(segment.of(self.values))
-        for segment, slot in self._statistics:
-            view = segment.of(self.values)
+        for view, slot in self._statistics:
             tensor = slot.tensor
             if tensor.data_ptr() != view.data_ptr():
                 tensor.copy_(view if tensor.is_floating_point() else view.round())
@@ -325,8 +339,7 @@ class FlatModel:
 
         These are the buffers of other dtypes, and those that the module has replaced with new tensors.
         """
-        for segment, slot in self._statistics:
-            view = segment.of(self.values)
+        for view, slot in self._statistics:
             tensor = slot.tensor
             if tensor.data_ptr() != view.data_ptr():
                 view.copy_(tensor)
@@ -336,30 +349,31 @@ class FlatModel:
         """Move every parameter's ``.grad`` into ``grads`` and return it; a missing gradient gives zeros."""
         self.require_joined()
         self.has_grad = [parameter.grad is not None for parameter in self._parameters]
-        for segment, parameter in zip(self.segments, self._parameters, strict=True):
-            view = segment.of(self.grads)
-            if parameter.grad is None:
+        dense: list[tuple[Tensor, Tensor]] = []  # (view, gradient)
+        for view, parameter in zip(self.grad_views, self._parameters, strict=True):
+            gradient = parameter.grad
+            if gradient is None:
                 view.zero_()
-            elif parameter.grad.is_sparse:  # That of nn.Embedding(sparse=True).
-                view.zero_().add_(parameter.grad.coalesce().to(self.dtype))
+            elif gradient.is_sparse:  # That of nn.Embedding(sparse=True).
+                view.zero_().add_(gradient.coalesce().to(self.dtype))
+            elif gradient.dtype.is_complex:
+                view.copy_(as_real(gradient))
             else:
-                view.copy_(as_real(parameter.grad))
+                dense.append((view, gradient))
+        if dense:  # On a GPU, a few kernels copy all of them.
+            views, gradients = zip(*dense, strict=True)
+            torch._foreach_copy_(views, gradients)
         self.clear_grads()
         return self.grads
 
     def grads_by_parameter(self) -> list[Tensor | None]:
-        """Return one view of ``grads`` per parameter, or None for an unused parameter.
+        """Return ``grad_views``, with None for an unused parameter.
 
         A parameter is unused if it had no gradient at the last :meth:`collect_grads` and its view is still
         zero. torch's optimisers skip None, whereas with zeros their momentum would keep moving it.
         """
-        # The second `for` runs once, and only gives the view a name.
-        pairs = zip(self.segments, self.has_grad, strict=True)
-        return [
-            view if has_grad or view.any() else None
-            for segment, has_grad in pairs
-            for view in (segment.of(self.grads),)
-        ]
+        pairs = zip(self.grad_views, self.has_grad, strict=True)
+        return [view if has_grad or view.any() else None for view, has_grad in pairs]
 
     def clear_grads(self) -> None:
         """Set every parameter's ``.grad`` to None, so that the next backward pass does not accumulate."""
@@ -375,7 +389,16 @@ class FlatModel:
             ModelError: If a parameter was replaced, for example by ``load_state_dict(assign=True)`` or
                 ``module.double()``, or a buffer with the rule ``constant`` has changed.
         """
-        for slot, parameter, first_part, memory in self._places:
+        # This runs in every step that gathers gradients, so all parameters are compared at once.
+        are_same = all(map(is_, Slot.tensors(self._slots), self._parameters))
+        if not are_same or _addresses(self._first_parts) != _addresses(self._memories):
+            self._rejoin()
+        require_unchanged(self._constants, rules=self._options[0] or {})
+
+    def _rejoin(self) -> None:
+        """Copy each ``.data`` that was assigned into the flat buffer, and raise for any other replacement."""
+        places = zip(self._slots, self._parameters, self._first_parts, self._memories, strict=True)
+        for slot, parameter, first_part, memory in places:
             if slot.tensor is parameter and first_part.data_ptr() == memory.data_ptr():
                 continue
             if slot.tensor is not first_part or _form(first_part) != _form(memory):
@@ -386,7 +409,6 @@ class FlatModel:
                 )
             # Only `.data` was assigned. Copy the new values into the flat buffer, and point back to it.
             first_part.data = memory.copy_(first_part.data)
-        require_unchanged(self._constants, rules=self._options[0] or {})
 
     def require_none_unfrozen(self) -> None:
         """Raise :class:`ModelError` if a parameter that was frozen at first has a gradient."""
@@ -433,8 +455,7 @@ class FlatModel:
 
     def aliases_trained(self, tensor: Tensor) -> bool:
         """Return whether a tensor views a trained parameter, as after ``teacher.data = student.data``."""
-        start = parts_of(tensor)[0].data_ptr()
-        return any(start == memory.data_ptr() for _, _, _, memory in self._places)
+        return parts_of(tensor)[0].data_ptr() in _addresses(self._memories)
 
     @property
     def has_local_state(self) -> bool:
@@ -456,6 +477,7 @@ class FlatModel:
         A module that was spread over several devices moves to the CPU, where it can be called as usual.
         """
         self._grads = None
+        self._grad_views = []
         restore_layers(self.module)
         storages = [part.untyped_storage() for part in parts_of(self._memory)]
         flat_addresses = [
@@ -501,6 +523,10 @@ class FlatModel:
 def _devices_of(module: nn.Module) -> tuple[torch.device, ...]:
     parts = [part for tensor in named_tensors(module).values() for part in parts_of(tensor)]
     return tuple(dict.fromkeys(part.device for part in parts if not part.is_meta))
+
+
+def _addresses(tensors: Sequence[Tensor]) -> list[int]:
+    return list(map(Tensor.data_ptr, tensors))
 
 
 def _form(tensor: Tensor) -> tuple[object, ...]:

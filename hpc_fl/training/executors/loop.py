@@ -323,8 +323,8 @@ class LocalStepper:
             return [grads]
         if self.hook is not None:  # A hook may have written a gradient for a parameter that had none.
             return model.grads_by_parameter()
-        pairs = zip(model.segments, model.has_grad, strict=True)
-        return [segment.of(grads) if has_grad else None for segment, has_grad in pairs]
+        pairs = zip(model.grad_views, model.has_grad, strict=True)
+        return [view if has_grad else None for view, has_grad in pairs]
 
     def _closure(self, loss: Tensor, again: Callable[[], Tensor] | None) -> Callable[[], Tensor] | None:
         """Return the closure for an optimiser that evaluates several points in a step."""
