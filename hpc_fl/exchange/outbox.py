@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -75,13 +75,13 @@ class Outbox:
         entering = list(updates.party_ids)
         left_out = []
         weights = updates.weights
-        losses = updates.losses.cpu()
+        losses, are_all_finite = download_and_check(updates.losses, updates.buffers.values())
         parts = {
             name: parts_of(place_like(rows, self.buffers[name])) for name, rows in updates.buffers.items()
         }
 
         # The parties are checked one by one only if the cheap check of all has failed.
-        if not all_finite(losses, updates.buffers):
+        if not are_all_finite:
             by_part = (finite_rows(part).cpu() for buffer_parts in parts.values() for part in buffer_parts)
             finite = torch.stack([losses.isfinite(), *by_part]).all(0)
             left_out = [party for party, ok in zip(entering, finite.tolist(), strict=True) if not ok]
@@ -148,9 +148,14 @@ class Outbox:
                 buffer.mul_(before / after)
 
 
-def all_finite(losses: Tensor, buffers: Mapping[str, Tensor]) -> bool:
-    """Return True if every sum is finite, which proves finite terms. Large finite terms may give False."""
-    return math.isfinite(sum([*losses.tolist(), *[rows.sum().item() for rows in buffers.values()]]))
+def download_and_check(losses: Tensor, buffers: Iterable[Tensor]) -> tuple[Tensor, bool]:
+    """Return the losses (B,) on the host, and whether they and the buffers are finite, with one GPU wait.
+
+    A finite sum proves finite terms. Large finite terms may give False.
+    """
+    sums = [rows.sum().reshape(1).to(losses.device) for rows in buffers]
+    numbers = torch.cat([losses, *sums]).cpu()
+    return numbers[: len(losses)].to(losses.dtype), math.isfinite(sum(numbers.tolist()))
 
 
 def finite_rows(rows: Tensor) -> Tensor:

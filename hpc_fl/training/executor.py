@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import batched
 from typing import Final, Protocol, TypeAlias
 
 import numpy as np
@@ -15,8 +16,9 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.multidevice import MultiDeviceTensor, place_like
 from hpc_fl.core.state import PartyStates
+from hpc_fl.core.transfers import download_together, move_together
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import LocalSteps
@@ -27,6 +29,9 @@ from hpc_fl.training.rounding import Rounding
 
 Received: TypeAlias = Tensor | Sequence[Tensor]
 """The parameters (n,) that parties start from: one tensor for all, or one for each party."""
+
+_DOWNLOAD_BYTES: Final = 1 << 20
+"""The most bytes of several parties' local state that are joined for one download."""
 
 
 @dataclass(frozen=True)
@@ -180,11 +185,10 @@ class LocalBuffers:
         """
         if not self._initial:
             return
-        template = self._flatten_on_host(self._initial)
         # The sum of the parties' states, followed by their number.
-        total = torch.zeros(len(template) + 1, dtype=torch.float64)
-        for state in self._kept.values():
-            total[:-1] += self._flatten_on_host(state)
+        total = torch.zeros(self._length + 1, dtype=torch.float64)
+        for row in self._rows_on_host(self._kept.values()):
+            total[:-1] += row
         total[-1] = len(self._kept)
         if self.secure_sum is None:
             declare(transport, TRAINED_PARTIES).allreduce(total[-1:])
@@ -192,21 +196,38 @@ class LocalBuffers:
                 declare(transport, LOCAL_STATE).allreduce(total[:-1])
         else:
             self.secure_sum(total, list(self._kept))
-        self._load_flat(total[:-1] / total[-1] if total[-1] > 0 else template)
+        self._load_flat(total[:-1] / total[-1] if total[-1] > 0 else None)
 
-    def _load_flat(self, values: Tensor) -> None:
-        """Load local state that is laid out as by :meth:`_flatten_on_host`, with integers rounded."""
+    @property
+    def _length(self) -> int:
+        """The number of elements in a party's local state."""
+        return sum(tensor.numel() for tensor in self._initial.values())
+
+    def _load_flat(self, values: Tensor | None) -> None:
+        """Load a row as of :meth:`_rows_on_host`, with integers rounded, or for None the initial state."""
+        if values is None:
+            self._model.load_local_state(self._initial)
+            return
         sizes = [tensor.numel() for tensor in self._initial.values()]
         merged = {}
         for (name, like), part in zip(self._initial.items(), torch.split(values, sizes), strict=True):
             merged[name] = (
                 (part if like.is_floating_point() else part.round()).reshape(like.shape).to(like.dtype)
             )
+        for device in self._model.devices:
+            names = [name for name, like in self._initial.items() if _is_wholly_on(like, device)]
+            uploaded = move_together([merged[name] for name in names], device)
+            merged.update(zip(names, uploaded, strict=True))
         self._model.load_local_state(merged)
 
-    def _flatten_on_host(self, state: Mapping[str, Tensor]) -> Tensor:
-        """Concatenate a party's tensors in the model's order, which a checkpoint does not preserve."""
-        return torch.cat([state[name].cpu().double().flatten() for name in self._initial])
+    def _rows_on_host(self, states: Iterable[Mapping[str, Tensor]]) -> Iterator[Tensor]:
+        """Yield each state as a float64 vector in the model's order, which a checkpoint does not preserve."""
+        party_bytes = sum(tensor.nbytes for tensor in self._initial.values())
+        parties_at_once = max(1, _DOWNLOAD_BYTES // max(1, party_bytes))
+        for group in batched(states, parties_at_once):  # noqa: B911 - the last group may be short
+            tensors = download_together([state[name] for state in group for name in self._initial])
+            joined = torch.cat([tensor.double().flatten() for tensor in tensors])
+            yield from joined.view(len(group), self._length)
 
     def place(self, name: str, tensor: Tensor) -> Tensor:
         """Return a restored tensor on the device of the parameter or buffer ``name``.
@@ -225,6 +246,10 @@ class LocalBuffers:
         for party, buffers in state.items():
             missing = {name: tensor.clone() for name, tensor in self._initial.items() if name not in buffers}
             self._kept[party] = {**buffers, **missing}
+
+
+def _is_wholly_on(tensor: Tensor, device: torch.device) -> bool:
+    return tensor.device == device and not isinstance(tensor, MultiDeviceTensor)
 
 
 class Executor(Protocol):

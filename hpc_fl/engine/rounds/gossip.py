@@ -30,7 +30,7 @@ from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds, TrainedRound
 from hpc_fl.exchange import GossipExchange, Transforms
 from hpc_fl.exchange.gossip import LocalTotals
 from hpc_fl.exchange.mixing_probe import MixingProbe
-from hpc_fl.exchange.outbox import all_finite, finite_rows
+from hpc_fl.exchange.outbox import download_and_check, finite_rows
 from hpc_fl.gossip.drift import DriftWatch, warn_of_drift
 from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, allocate_mixed_buffers
 from hpc_fl.training.context import round_of, with_round
@@ -325,7 +325,8 @@ class GossipRounds(Rounds):
     ) -> Iterator[tuple[int, LocalWorkResult, float]]:
         """Apply a trained group's updates to the parties' buffers, and yield (party, result, loss)."""
         finite = [True] * len(trained.party_ids)
-        if not all_finite(trained.loss, {"update": trained.update}):
+        losses, are_all_finite = download_and_check(trained.loss, [trained.update])
+        if not are_all_finite:
             finite = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
         steps = (trained.steps * finite).tolist()  # An excluded party has taken no steps.
         counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
@@ -345,7 +346,7 @@ class GossipRounds(Rounds):
             local = LocalWorkResult(update, rate * steps[place], finite[place])
             self._drift[party].before_mixing(party_state.model, update, local.rate)
             strategy.before_mixing(party_state, local)
-            yield party, local, float(trained.loss[place])
+            yield party, local, float(losses[place])
 
     def _mean(self, *, restart: bool = True) -> Tensor:
         """Return the exact mean (n,) of all models, and ``restart`` any estimate from it (collective)."""

@@ -67,12 +67,10 @@ class MedianLocalBuffers(LocalBuffers):
         """Load the median local state of all parties that have trained. Every rank must call it."""
         if not self._initial:
             return
-        template = self._flatten_on_host(self._initial)
-        rows = template.new_empty(len(self._kept), len(template))
-        for row, state in zip(rows, self._kept.values(), strict=True):
-            row.copy_(self._flatten_on_host(state))
-        median = median_over_ranks(declare(transport, LOCAL_STATE), rows)
-        self._load_flat(template if median is None else median)
+        rows = torch.empty(len(self._kept), self._length, dtype=torch.float64)
+        for place, row in enumerate(self._rows_on_host(self._kept.values())):
+            rows[place] = row
+        self._load_flat(median_over_ranks(declare(transport, LOCAL_STATE), rows))
 
 
 @dataclass(eq=False)

@@ -34,6 +34,7 @@ from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.evaluation.measure import (
     Measure,
     Values,
+    download_sums,
     evaluation_mode,
     loading_weights,
     rank_sample_indices,
@@ -386,7 +387,7 @@ class Evaluator:
                 self._own_scorer.on_own_samples(self.store, party)
                 for party in self._each_own_model(self.store)
             ]
-            table = np.array(party_sums).reshape(-1, 3, 2)
+            table = download_sums(party_sums)
 
         # Parties are scored for the spread of their accuracies, or to be listed by name.
         if not (self.spread and (self.loss.classifies or self.store.names)):
@@ -469,8 +470,8 @@ class Evaluator:
             if reads_batches(self.model, store) or self.loss.reduces:  # No batch may mix parties.
                 return self._measure.by_parties(store, list(self._each_own_model(store)))
             return np.add.reduceat(self._measure.samples(store.x, store.y), store.starts[occupied])
-        party_sums = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model(store)]
-        return np.array(party_sums).reshape(-1, 3, 2)
+        party_sums = [self._measure.party_on_device(store, party) for party in self._each_own_model(store)]
+        return download_sums(party_sums)
 
 
 @dataclass(eq=False)
@@ -600,11 +601,10 @@ class ConsensusEvaluator(Evaluator):
             The sum and count (B, 2) of hits, or of losses for regression, on each non-empty party's own
             samples; and the models' accuracies and losses on the test samples.
         """
-        own_sums: Values = np.zeros((0, 2))
         groups: tuple[list[float], list[float]] = ([], [])  # accuracies, losses
         score_index = int(self.loss.classifies)  # The sums have the loss in row 0, and the accuracy in row 1.
         if not self.spread:
-            return own_sums, [np.array(group) for group in groups]
+            return np.zeros((0, 2)), [np.array(group) for group in groups]
         store = self._scored
         test = self._all_held_out
         sample = self.test_sample if self.test_sample is not None and self.test_sample.of_test_set else None
@@ -613,17 +613,21 @@ class ConsensusEvaluator(Evaluator):
             # Divide the test set into enough parts that none exceeds the sample's size.
             parts = max(1, ceil_div(int(test.counts.sum()), sample.size))
 
+        own_sums = list[Tensor]()
+        test_sums = list[Tensor]()
         for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):
             is_tested = sample is None or sample.includes(party)
             if not (count or is_tested):
                 continue
             self._load_party(party, row)
             if count:
-                own_sums = np.vstack([own_sums, self._own_scorer.on_own_samples(store, party)[score_index]])
-            if not is_tested:
-                continue
-            loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(test, party, parts))
+                own_sums.append(self._own_scorer.on_own_samples(store, party))
+            if is_tested:
+                test_sums.append(self._own_scorer.on_shared_test(test, party, parts))
+
+        for sums in download_sums(test_sums):
+            loss, accuracy, _ = scores_of(sums)
             for group, value in zip(groups, (accuracy, loss), strict=True):
                 if value is not None:
                     group.append(value)
-        return own_sums, [np.array(group) for group in groups]
+        return download_sums(own_sums)[:, score_index], [np.array(group) for group in groups]

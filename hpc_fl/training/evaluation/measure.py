@@ -17,6 +17,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of, read_output
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.transfers import download_together
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.data.stores.parties import PartyStore
@@ -109,7 +110,24 @@ class Measure:
         self._transport = transport
         self._ledger = ledger
         self._activation_bytes: int | None = None
-        self.in_unit_range: bool | None = None
+        self._in_unit_range: bool | None = None
+        self._has_left_unit_range: Tensor | None = None  # For the outputs since the flag above was read.
+
+    @property
+    def in_unit_range(self) -> bool | None:
+        """Whether all outputs so far lie in [0, 1], or None if there were none. It may wait for the GPU."""
+        if self._has_left_unit_range is not None:
+            self._in_unit_range = not self._has_left_unit_range
+            self._has_left_unit_range = None
+        return self._in_unit_range
+
+    def _note_range(self, outputs: Tensor) -> None:
+        if self._in_unit_range is False:
+            return
+        has_left = _leave_unit_range(outputs)
+        if self._has_left_unit_range is not None:
+            has_left |= self._has_left_unit_range
+        self._has_left_unit_range = has_left
 
     def total(
         self, store: PartyStore, part: tuple[int, int] = (0, 1), observe: Observer | None = None
@@ -118,17 +136,30 @@ class Measure:
 
         Of a store that is read on demand, only the batches of ``part``, (rank, ranks), are scored.
         """
-        if not reads_batches(self._model, store):
-            return self.samples(store.x, store.y, observe).sum(0)
-        return self._scan(store, store.party_ids, part, observe).sum(0)
+        return download_sums([self.total_on_device(store, part, observe)]).reshape(3, 2)
+
+    def total_on_device(
+        self, store: PartyStore, part: tuple[int, int] = (0, 1), observe: Observer | None = None
+    ) -> Tensor:
+        """Return :meth:`total` without waiting for the GPU, for :func:`download_sums`."""
+        if reads_batches(self._model, store):
+            return _sum_rows(self._scan(store, store.party_ids, part, observe))
+        return _sum_rows(self._terms(store.x, store.y, observe))
 
     def by_parties(
         self, store: PartyStore, parties: Sequence[int], observe: Observer | None = None
     ) -> Values:
         """Return the sums (B, 3, 2) of :func:`score_terms` over each party's samples."""
         if reads_batches(self._model, store):
-            return self._scan(store, parties, observe=observe)
-        return np.array([self.samples(*store[party], observe).sum(0) for party in parties]).reshape(-1, 3, 2)
+            table: Values = self._scan(store, parties, observe=observe).cpu().numpy()
+            return table
+        return download_sums([self.party_on_device(store, party, observe) for party in parties])
+
+    def party_on_device(self, store: PartyStore, party: int, observe: Observer | None = None) -> Tensor:
+        """Return a party's sums (3, 2) without waiting for the GPU, for :func:`download_sums`."""
+        if reads_batches(self._model, store):
+            return self._scan(store, [party], observe=observe)[0]
+        return _sum_rows(self._terms(*store[party], observe))
 
     def _scan(
         self,
@@ -136,7 +167,7 @@ class Measure:
         parties: Sequence[int],
         part: tuple[int, int] = (0, 1),
         observe: Observer | None = None,
-    ) -> Values:
+    ) -> Tensor:
         """Return the parties' sums (B, 3, 2), reading batch by batch. ``part`` is as in :meth:`total`."""
         self._model.share.gather()  # If ranks share the model's layers, this updates their copies.
         places = {party: place for place, party in enumerate(parties)}
@@ -145,8 +176,7 @@ class Measure:
             name = "the test set" if store.held_out and len(store) == 1 and not store.names else None
             with naming_failures(name or party_name(store, party)):
                 self._add_terms(sums[places[party]], batch, observe)
-        table: Values = sums.cpu().numpy()
-        return table
+        return sums
 
     def _add_terms(self, sums: Tensor, batch: Batch, observe: Observer | None) -> None:
         """Add a batch to ``sums`` (3, 2). Every label counts equally, however long its batch is padded."""
@@ -169,7 +199,7 @@ class Measure:
             )
         outputs, targets = call.align(logits_of(returned), batch.targets)
         if loss.classifies and targets.numel():
-            self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
+            self._note_range(outputs)
             # The terms are means over a sample's labels, so the number of labels turns them into counts.
             labels = loss.labels_of(targets)
             sums[1:] += _accuracy_and_f1_terms(loss, outputs, labels).sum(0) * labels[0].numel()
@@ -185,20 +215,24 @@ class Measure:
 
         Pass their sum over the samples to :func:`scores_of`.
         """
+        table: Values = self._terms(x, y, observe).cpu().numpy()
+        return table
+
+    def _terms(self, x: Tensor, y: Tensor, observe: Observer | None) -> Tensor:
+        """Return :meth:`samples` without waiting for the GPU."""
         self._model.share.gather()
         if not len(x):
-            return np.zeros((0, 3, 2))
+            return torch.zeros(0, 3, 2, dtype=torch.float64)
         terms = []
         start = 0
         for outputs in self.outputs(x):
             targets = y[start : start + len(outputs)]
             terms.append(score_terms(self._loss, outputs, targets))
-            self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
+            self._note_range(outputs)
             if observe is not None:
                 observe(outputs, self._observed(targets))
             start += len(outputs)
-        table: Values = torch.cat(terms).cpu().numpy()
-        return table
+        return torch.cat(terms)
 
     def outputs(self, x: Rows) -> Iterator[Tensor]:
         """Yield the model's outputs for ``x``, one batch at a time."""
@@ -340,7 +374,21 @@ def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
 
 def lie_in_unit_range(outputs: Tensor) -> bool:
     """Return whether no output lies outside [0, 1]. A single one proves that they are no probabilities."""
-    return not ((outputs < 0) | (outputs > 1)).any()
+    return not _leave_unit_range(outputs)
+
+
+def _leave_unit_range(outputs: Tensor) -> Tensor:
+    return ((outputs < 0) | (outputs > 1)).any()
+
+
+def _sum_rows(terms: Tensor) -> Tensor:
+    """Return the sum (3, 2) of ``terms`` (n, 3, 2). On a CPU, NumPy's order keeps a stored run's scores."""
+    return torch.from_numpy(terms.numpy().sum(0)) if terms.is_cpu else terms.sum(0)
+
+
+def download_sums(sums: Sequence[Tensor]) -> Values:
+    """Return B sums (3, 2) as a table (B, 3, 2), with one wait for the GPU."""
+    return np.array([row.numpy() for row in download_together(sums)]).reshape(-1, 3, 2)
 
 
 def ratios(sums: Values) -> Values:

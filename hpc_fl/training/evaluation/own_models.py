@@ -9,11 +9,12 @@ from dataclasses import dataclass, replace
 from math import isfinite, isnan
 
 import numpy as np
+from torch import Tensor
 
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import HpcFlError
-from hpc_fl.training.evaluation.measure import Measure, Values, scores_of
+from hpc_fl.training.evaluation.measure import Measure, download_sums, scores_of
 from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.evaluation.pooling import Pooling
 from hpc_fl.training.evaluation.sampling import part_of_test_set
@@ -44,7 +45,7 @@ class OwnModelScores:
     On the parties' own test samples, all predictions are pooled, so that a metric is defined even if a party
     has a single class. On the shared test set, each model gets its metrics separately, and they are averaged.
     Either way the ranks only add sums, under masks if the run has them. Without ``test``, the sums are
-    returned but not recorded.
+    returned but not recorded. They stay on the model's device, so that no model waits for the one before.
     """
 
     def __init__(
@@ -60,23 +61,24 @@ class OwnModelScores:
         self._measure = measure
         self._pooling = pooling
         self._metrics = metrics if self._is_recorded and not pooling.withheld else None
-        self._sums = np.zeros((3, 2))
+        self._sums = list[Tensor]()
         self._by_model = list[dict[str, float]]()
         self._name_of = name_of
         self._nan_metrics = NanMetrics(pooling.transport)
 
-    def on_own_samples(self, store: PartyStore, party: int) -> Values:
+    def on_own_samples(self, store: PartyStore, party: int) -> Tensor:
         """Return the loaded model's sums (3, 2) on its party's samples.
 
         The sums are recorded if the parties' own samples are the test set.
         """
         is_test_set = not self._test.shared
         observe = self._metrics.observe if is_test_set and self._metrics is not None else None
-        sums: Values = self._measure.by_parties(store, [party], observe)[0]
-        self._sums += sums if is_test_set else 0.0
+        sums = self._measure.party_on_device(store, party, observe)
+        if is_test_set and self._is_recorded:
+            self._sums.append(sums)
         return sums
 
-    def on_shared_test(self, test: PartyStore, party: int, parts: int) -> Values:
+    def on_shared_test(self, test: PartyStore, party: int, parts: int) -> Tensor:
         """Return the loaded model's sums (3, 2) on its one of the shared test set's ``parts``.
 
         The sums are recorded if own models are tested on that set.
@@ -84,8 +86,9 @@ class OwnModelScores:
         is_test_set = self._test.shared
         metrics = self._metrics.alone() if is_test_set and self._metrics is not None else None
         test_part = part_of_test_set(test, party % parts, parts)
-        sums = self._measure.total(test_part, observe=None if metrics is None else metrics.observe)
-        self._sums += sums if is_test_set else 0.0
+        sums = self._measure.total_on_device(test_part, observe=None if metrics is None else metrics.observe)
+        if is_test_set and self._is_recorded:
+            self._sums.append(sums)
         with suppress(HpcFlError):  # A metric can be undefined for one model, or on one part.
             if metrics is not None:
                 self._by_model += [metrics.compute()]
@@ -96,8 +99,8 @@ class OwnModelScores:
 
     def add_to(self, scores: Scores) -> Scores:
         """Return ``scores`` with those of all own models since the last call. Every rank must call this."""
-        sums = self._sums
-        self._sums = np.zeros((3, 2))
+        sums = download_sums(self._sums).sum(0)
+        self._sums = []
         if not self._is_recorded or self._pooling.withholds_all:
             return scores
         loss, accuracy, _ = scores_of(self._pooling.add(sums))
