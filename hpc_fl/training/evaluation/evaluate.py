@@ -122,7 +122,7 @@ class Evaluator:
         self.transport = declare(self.transport, SCORE_SUMS)
         self.test_sample = self.test_sample or self.sample
         self._measure = Measure(
-            self.model, self.loss, self.transport, self.ledger, self.fits, self.batch_size
+            self.model, self.loss, self.transport, self.ledger, self.fits, self.batch_size, joins=True
         )
         self.pooling = Pooling(
             self._measure, self.transport, self.ledger, self.targets, self.loss.classifies, self.masking

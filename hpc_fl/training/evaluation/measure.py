@@ -1,6 +1,6 @@
 """Computes per-sample losses and accuracies for evaluation, and reduces them over the ranks."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
@@ -24,6 +24,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.training.batching.rows import Rows
+from hpc_fl.training.evaluation.joined_batches import JoinedBatches, may_join
 from hpc_fl.training.objectives.losses import BinaryCrossEntropy, Loss
 from hpc_fl.training.objectives.objective import (
     loss_weight,
@@ -91,7 +92,8 @@ class Measure:
 
     ``fits`` is a batch size that is known to fit into memory, such as that of training. Samples that
     are read on demand are scored in batches of at most that size. A ``batch_size`` replaces that size, and
-    also limits the batches of samples in memory.
+    also limits the batches of samples in memory. Without it, ``joins`` lets a GPU score several batches of
+    samples in memory at once. That changes the rounding, so it is not for scores that steer training.
     """
 
     def __init__(
@@ -102,6 +104,8 @@ class Measure:
         ledger: Ledger,
         fits: int = 1,
         batch_size: int | None = None,
+        *,
+        joins: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
@@ -109,7 +113,10 @@ class Measure:
         self._batch_size = batch_size
         self._transport = transport
         self._ledger = ledger
-        self._activation_bytes: int | None = None
+        self._activation_bytes = 0  # For one sample, once it has been measured.
+        self._joined: JoinedBatches | None = None
+        if joins and batch_size is None and may_join(model, loss):
+            self._joined = JoinedBatches(model.device)
         self._in_unit_range: bool | None = None
         self._has_left_unit_range: Tensor | None = None  # For the outputs since the flag above was read.
 
@@ -223,26 +230,51 @@ class Measure:
         self._model.share.gather()
         if not len(x):
             return torch.zeros(0, 3, 2, dtype=torch.float64)
+        sizes = [len(batch) for batch in self._batches(x)]
         terms = []
         start = 0
-        for outputs in self.outputs(x):
-            targets = y[start : start + len(outputs)]
-            terms.append(score_terms(self._loss, outputs, targets))
-            self._note_range(outputs)
-            if observe is not None:
-                observe(outputs, self._observed(targets))
-            start += len(outputs)
+        while sizes:
+            joined_sizes = (
+                sizes[:1] if self._joined is None else self._joined.first(sizes, self._activation_bytes)
+            )
+            stop = start + sum(joined_sizes)
+            batch_terms = self._score(x[start:stop], y[start:stop], joined_sizes, observe)
+            if batch_terms is not None:
+                terms.append(batch_terms)
+                del sizes[: len(joined_sizes)]
+                start = stop
         return torch.cat(terms)
+
+    def _score(self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None) -> Tensor | None:
+        """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried."""
+        try:
+            outputs = self._model(x)
+            terms = score_terms(self._loss, outputs, y)
+            self._note_range(outputs)
+        except RuntimeError:  # Not only OutOfMemoryError: cuBLAS, cuDNN and kernels' limits raise plain ones.
+            if self._joined is None or len(sizes) == 1:
+                raise
+            self._joined.halve(len(x) * self._activation_bytes)
+            return None
+        if observe is not None:  # A user's metric may depend on its batch, so it gets the single ones.
+            for batch_outputs, targets in zip(
+                torch.split(outputs, sizes), torch.split(y, sizes), strict=True
+            ):
+                observe(batch_outputs, self._observed(targets))
+        return terms
 
     def outputs(self, x: Rows) -> Iterator[Tensor]:
         """Yield the model's outputs for ``x``, one batch at a time."""
+        yield from map(self._model, self._batches(x))
+
+    def _batches(self, x: Rows) -> Iterable[Tensor]:
         max_batch_size = self._batch_size or self._cached_batch_size(x)
         # Split evenly, because a last batch of one sample is too small for some layers.
-        yield from map(self._model, x.tensor_split(ceil_div(len(x), max_batch_size)))
+        return x.tensor_split(ceil_div(len(x), max_batch_size))
 
     def _cached_batch_size(self, x: Rows) -> int:
         """Return the size of a batch whose activations stay in the cache, and at least ``fits``."""
-        if self._activation_bytes is None:
+        if not self._activation_bytes:
             self._activation_bytes = _activation_bytes(self._model, x[:2])
         return max(self._fits, BATCH_BYTES // self._activation_bytes)
 

@@ -1,0 +1,106 @@
+"""A GPU scores several evaluation batches at once, if that changes no score and memory has room."""
+
+import numpy as np
+import pytest
+import standin
+import torch
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import Ledger
+from hpc_fl.training.evaluation import joined_batches, measure
+from hpc_fl.training.objectives.losses import LOSSES, CustomLoss
+
+pytestmark = [pytest.mark.standin, pytest.mark.every_case]
+
+WIDTH = 256
+SAMPLE_BYTES = 4 * WIDTH
+X = np.random.default_rng(0).standard_normal((80, 3), dtype=np.float32)
+Y = np.arange(80) % 2
+SINGLE = [4] * 16
+
+
+@pytest.fixture(autouse=True)
+def _small_sizes(monkeypatch):
+    """Scale both sizes down alike, so that a single batch has 4 samples."""
+    scale = measure.BATCH_BYTES // (4 * SAMPLE_BYTES)
+    monkeypatch.setattr(measure, "BATCH_BYTES", measure.BATCH_BYTES // scale)
+    monkeypatch.setattr(joined_batches, "GPU_BATCH_BYTES", joined_batches.GPU_BATCH_BYTES // scale)
+
+
+def recording_model(batches, *layers, scratch_bytes=0):
+    """Its passes need ``scratch_bytes`` a sample that no layer's output shows."""
+
+    def record(module, inputs):
+        (x,) = inputs
+        if not module.training and len(x) > 2:  # Two samples measure the activations.
+            batches.append(len(x))
+            x.new_empty(len(x) * scratch_bytes, dtype=torch.uint8)
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, WIDTH), *layers, nn.Linear(WIDTH, 2))
+    model.register_forward_pre_hook(record)
+    return model
+
+
+@torch.no_grad()
+def scored(model, loss=LOSSES["cross_entropy"], observe=None, device="cuda", **options):
+    flat = FlatModel(model.to(device).eval())
+    scorer = measure.Measure(flat, loss, solo(), Ledger(), **{"joins": True, **options})
+    return scorer.samples(torch.tensor(X[:64], device=device), torch.tensor(Y[:64], device=device), observe)
+
+
+def test_a_run_scores_eight_batches_in_a_call(tmp_path):
+    batches = []
+    settings = ["rounds=1", "parties=1", "training.batch_size=4", "evaluate.parties=false"]
+    data = hpc_fl.from_arrays("points", X[64:], Y[64:], X[:64], Y[:64])
+    config = hpc_fl.make_config({"partition": "shuffle", "telemetry": {"report": False}}, settings)
+    hpc_fl.train(config, model=lambda: recording_model(batches), dataset=data, run_dir=tmp_path)
+    assert batches[-2:] == [32, 32]
+
+
+def test_joining_keeps_the_scores_and_the_batches_of_metrics():
+    batches = []
+    observed = []
+    terms = scored(recording_model(batches), observe=lambda _, targets: observed.append(targets.tolist()))
+    assert batches == [32, 32]
+    assert observed == Y[:64].reshape(16, 4).tolist()
+    np.testing.assert_allclose(terms, scored(recording_model([]), joins=False), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("layers", "options"),
+    [
+        ([], {"joins": False}),
+        ([], {"batch_size": 4}),
+        ([], {"device": "cpu"}),
+        ([], {"loss": CustomLoss(lambda outputs, _: outputs.softmax(0)[:, 0])}),
+        ([nn.BatchNorm1d(WIDTH, track_running_stats=False)], {}),
+    ],
+    ids=["steers-training", "given-size", "cpu", "users-loss", "batch-statistics"],
+)
+def test_batches_stay_single(layers, options):
+    batches = []
+    scored(recording_model(batches, *layers), **options)
+    assert batches == SINGLE
+
+
+def test_a_batch_is_halved_until_it_fits(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (1, 1))  # Other tests' tensors may be alive.
+    batches = []
+    with standin.capacity(5 << 20):
+        terms = scored(recording_model(batches, scratch_bytes=1 << 20))
+    assert batches == [32, 16, 8, *SINGLE]
+    np.testing.assert_array_equal(terms, scored(recording_model([]), joins=False))
+    with standin.capacity(3 << 20), pytest.raises(torch.OutOfMemoryError):
+        scored(recording_model([], scratch_bytes=1 << 20))
+
+
+def test_a_gpu_that_is_half_full_keeps_its_memory_for_others():
+    batches = []
+    with standin.capacity(1 << 20):
+        _other_ranks = torch.empty(600 << 10, dtype=torch.uint8, device="cuda")
+        scored(recording_model(batches))
+    assert batches == SINGLE
