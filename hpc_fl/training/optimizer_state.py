@@ -1,6 +1,6 @@
 """Saves and restores a party's local optimiser state between rounds (``training.keep_optimizer``)."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.state import substate
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.optim import OptimizerSpec, Stepper
@@ -38,27 +39,24 @@ def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[
     return tensors
 
 
-def load_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tensor]) -> None:
-    """Load a copy of a result of :func:`extract_optimizer_state` into the optimiser."""
-    for key in _value_keys(state):
+def move_optimizer_state(
+    stepper: Stepper, leaves: Sequence[Tensor], state: dict[str, Tensor], *, in_place: bool = False
+) -> None:
+    """Load a copy of a result of :func:`extract_optimizer_state`, and empty ``state``.
+
+    Each tensor is released before the next one is copied. With ``in_place``, the optimiser gets the tensors
+    on GPUs themselves. Those on the host are always copied, because an elastic run's commit may share them.
+    """
+    for key in [key for key in state if not key.endswith(_INDICES)]:
         index, _, name = key.partition(".")
         leaf = leaves[int(index)]
-        tensor = state[key].clone()
+        tensor = state.pop(key)
+        if not (in_place and all(part.is_cuda for part in parts_of(tensor))):
+            tensor = tensor.clone()
         if key + _INDICES in state:
-            indices = state[key + _INDICES].clone()
+            indices = state.pop(key + _INDICES).clone()
             tensor = torch.sparse_coo_tensor(indices, tensor, leaf.shape, check_invariants=False)
         stepper.state.setdefault(leaf, {})[name] = tensor
-
-
-def move_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor], state: dict[str, Tensor]) -> None:
-    """Load ``state`` and empty it, so that each tensor is released before the next one is copied."""
-    for key in _value_keys(state):
-        parts = [part for part in (key, key + _INDICES) if part in state]
-        load_optimizer_state(stepper, leaves, {part: state.pop(part) for part in parts})
-
-
-def _value_keys(state: Mapping[str, Tensor]) -> list[str]:
-    return [key for key in state if not key.endswith(_INDICES)]
 
 
 def has_state(optimizer: OptimizerSpec) -> bool:

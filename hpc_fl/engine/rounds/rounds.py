@@ -17,6 +17,7 @@ from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.rounds.placement import model_placement, optimizer_placement
 from hpc_fl.engine.rounds.registry import Placement, RoundState, StateRegistry
+from hpc_fl.engine.rounds.rollback import HostBackup
 from hpc_fl.exchange import Exchange, ExchangeResult, Transforms
 from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.training.cohort import Cohort
@@ -24,6 +25,7 @@ from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import Executor, LocalBuffers
+from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.optim import OptimizerSpec
 
 TrainedRound = tuple[tuple[int, ...], ExchangeResult]
@@ -110,9 +112,15 @@ class Rounds(ABC):
         self.registry.rollback.track(attributes.states)
         self.registry.rollback.track_replaced(attributes.kept)
         placement = optimizer_placement(self.model, optimizer)
-        add("optimizer", self.executor.optimizers, placement, rollback=False)
-        from_host = placement.apply if self.rolls_back_on_host else None
-        self.registry.rollback.track(self.executor.optimizers, from_host)
+        executor = self.executor
+        add("optimizer", executor.optimizers, placement, rollback=not self.rolls_back_on_host)
+        if self.rolls_back_on_host:
+            backup = HostBackup(
+                executor.optimizers, placement.apply, overlaps=isinstance(executor, LoopExecutor)
+            )
+            self.registry.rollback.track_on_host(backup)
+            if isinstance(executor, LoopExecutor):
+                executor.await_backup = backup.release
 
     def _register_transforms(
         self, transforms: Transforms, prefix: str = "transforms", fragment: slice | None = None

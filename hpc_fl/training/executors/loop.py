@@ -89,6 +89,8 @@ class LoopExecutor:
         self.before_step: Callable[[], object] = lambda: None
         self.watch: Callable[[int], AbstractContextManager[object]] = nullcontext
         """Surrounds each call of :meth:`train`, given its round."""
+        self.await_backup: Callable[[], object] | None = None
+        """If set, kept optimiser state on a GPU is updated in place, after a call of this."""
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
@@ -123,7 +125,9 @@ class LoopExecutor:
         keeps_optimizer = work.keep_optimizer and plan.steps[0]
         if keeps_optimizer:  # Drop this reference, so that the stepper can free the earlier tensors.
             self.optimizers[party_id] = {}
-        stepper = LocalStepper(model, work, party_id, received, round_, hook, optimizer_state, steps.start)
+        stepper = LocalStepper(
+            model, work, party_id, received, round_, hook, optimizer_state, steps.start, self.await_backup
+        )
 
         loss_sum = torch.zeros((), dtype=torch.float32, device=model.device)
         for step in steps:
@@ -232,6 +236,7 @@ class LocalStepper:
     hook: StepHook | None
     optimizer_state: dict[str, Tensor]
     taken: int
+    await_backup: Callable[[], object] | None = None
 
     @torch.no_grad()
     def __post_init__(self) -> None:
@@ -245,7 +250,8 @@ class LocalStepper:
         lr = work.optimizer.learning_rate(self.round_)
         names = (segment.name for segment in model.segments)
         self._optimizer = work.optimizer.stepper(self._leaves, lr, model.hidden, names)
-        move_optimizer_state(self._optimizer, self._leaves, self.optimizer_state)
+        in_place = self.await_backup is not None
+        move_optimizer_state(self._optimizer, self._leaves, self.optimizer_state, in_place=in_place)
         if self.hook is not None:
             self.hook.start((self.party,), self._row(self.received))
             self._publish()
@@ -282,6 +288,8 @@ class LocalStepper:
         if not self.work.gradient_only:
             self.work.optimizer.set_rate(self._optimizer, self.round_, self.taken)
             self.taken += 1
+            if self.await_backup is not None:
+                self.await_backup()
             self._step_optimizer(self._closure(loss, again))
             if self._gathers:
                 self._publish()
