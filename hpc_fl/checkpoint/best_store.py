@@ -5,24 +5,75 @@
 The highest round there is the best one. An earlier one stays while it is the best up to the newest
 checkpoint, because a killed run resumes from that checkpoint. If a job's last round is the best, its
 checkpoint is only marked as such, and a resume writes the folder.
+
+A better round usually waits in the memory of one rank, whose thread writes it at most once a minute. That
+rank has all that the folder needs, so it can still write the round when the others have failed.
 """
 
 import logging
+import math
 import shutil
+import time
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+from torch import Tensor
 
 from hpc_fl.checkpoint import layout
 from hpc_fl.checkpoint.agreement import Turn, on_every, on_root
-from hpc_fl.checkpoint.store import Snapshot, install_parts, write_part
-from hpc_fl.comm.control import allgather_json
+from hpc_fl.checkpoint.download import Download
+from hpc_fl.checkpoint.files import tensor_chunks, write_durably
+from hpc_fl.checkpoint.store import (
+    Snapshot,
+    describe_part,
+    install_parts,
+    party_file,
+    party_tensors,
+    write_part,
+)
+from hpc_fl.comm.control import allgather_json, gather_bytes
+from hpc_fl.comm.gate.declaration import gate_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.background import submit
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import CheckpointError
+
+INTERVAL: Final = 60.0
+"""The least seconds between the starts of two writes that nothing but a better round has asked for."""
+_GATHERED_BYTES: Final = 1 << 24
+"""The most bytes of the parties' tensors that the other ranks send to the writer, all together."""
+
+
+@dataclass
+class Draft:
+    """A best round as its writer has it.
+
+    Attributes:
+        snapshot: What the writer has yet to write of its own.
+        parts: The records of the other parts, for the manifest.
+        files: The bytes of the other ranks' files that they have sent, by rank.
+        folder: The temporary folder, if the ranks have written their parties' files themselves.
+    """
+
+    snapshot: Snapshot
+    parts: list[dict[str, Any]] = field(default_factory=list)
+    files: dict[int, bytes] = field(default_factory=dict)
+    folder: Path | None = None
+
+    def copy_to_host(self) -> None:
+        """Replace the snapshot's tensors by copies in host memory, with one wait for each GPU."""
+        snapshot = self.snapshot
+        snapshot.parties = {party: dict(state) for party, state in snapshot.parties.items()}
+        groups = [snapshot.model, snapshot.pretrained, *snapshot.parties.values()]
+        tensors: dict[str, Tensor] = {}
+        for index, group in enumerate(groups):
+            tensors |= {f"{index}/{name}": tensor for name, tensor in group.items()}
+        copies = Download(tensors).result()
+        for index, group in enumerate(groups):
+            group.update({name: copies[f"{index}/{name}"] for name in group})
 
 
 class BestStore:
@@ -30,7 +81,8 @@ class BestStore:
 
     Args:
         root: The folder of the checkpoints.
-        ranks: The ranks that share that folder. They must all make the same calls.
+        ranks: The ranks that share that folder. All must call :meth:`resume_from`, :meth:`write` and
+            :meth:`collect` together.
     """
 
     def __init__(self, root: Path, ranks: Transport) -> None:
@@ -39,6 +91,8 @@ class BestStore:
         self._ranks = ranks
         self._thread: ThreadPoolExecutor | None = None
         self._latest: Future[None] | None = None
+        self._held: Draft | None = None
+        self._last_start = -math.inf
 
     @property
     def writes_model(self) -> bool:
@@ -70,26 +124,71 @@ class BestStore:
     def write(self, snapshot: Snapshot, turn: Turn) -> None:
         """Write a round now. Its lazy tensors are read in ``turn``."""
         if (begun := self._write_parts(snapshot, turn, shared=self.writes_model)) and self.writes_model:
-            self._complete(snapshot, *begun, has_model=True)
+            folder, parts = begun
+            self._complete(Draft(snapshot, parts, folder=folder), has_model=True)
 
-    def start(self, snapshot: Snapshot, turn: Turn) -> None:
-        """Write the parties' tensors now, and the model in a thread. It must not change until :meth:`wait`.
+    def collect(self, snapshot: Snapshot, turn: Turn, *, can_hold: bool) -> Draft | None:
+        """Bring the parties' tensors to the writer, or else write them now.
 
-        A round that still waits for the thread is skipped, so that a slow disk does not delay fast rounds.
+        Args:
+            snapshot: The round, with the parties of this rank.
+            turn: The context in which lazy tensors can be read.
+            can_hold: Whether this rank lets the round wait in memory.
+
+        Returns:
+            The draft on the writer. None on the other ranks, and after a failure.
         """
-        begun: tuple[Path | None, list[dict[str, Any]]] | None = None, []
-        if any(allgather_json(self._ranks, bool(snapshot.parties))):
-            begun = self._write_parts(snapshot, turn, shared=False)
-        if begun is None or not self.writes_model:
-            return
-        if self._latest is not None:
-            self._latest.cancel()
+        ranks = self._ranks
+        sent = {} if self.writes_model else party_tensors(snapshot)
+        if sent:  # A site's own tensors never pass its gate.
+            is_small = sum(tensor.nbytes for tensor in sent.values()) * ranks.size <= _GATHERED_BYTES
+            can_hold = can_hold and is_small and gate_of(ranks) is None
+        has_parties, all_can_hold = zip(
+            *allgather_json(ranks, [bool(snapshot.parties), can_hold]), strict=True
+        )
+
         model_alone = replace(snapshot, parties={}, hosted=())
-        self._thread = self._thread or ThreadPoolExecutor(1, "best round")
-        self._latest = submit(self._thread, partial(self._complete, model_alone, *begun, has_model=False))
+        if not any(has_parties):
+            draft = Draft(model_alone)
+        elif all(all_can_hold):
+            parts = allgather_json(ranks, describe_part(snapshot, ranks.rank))
+            draft = Draft(snapshot, parts[1:])
+            if any(part["parties"] for part in draft.parts):
+                file = b"".join(tensor_chunks(Download(sent).result())) if sent else b""
+                draft.files = {rank: data for rank, data in enumerate(gather_bytes(ranks, file)) if data}
+        elif begun := self._write_parts(snapshot, turn, shared=False):
+            folder, parts = begun
+            draft = Draft(model_alone, parts, folder=folder)
+        else:
+            return None
+        return draft if self.writes_model else None
+
+    def hold(self, draft: Draft | None) -> None:
+        """Let ``draft``, whose tensors are copies, wait in place of the round that is held. None drops it."""
+        self._held = draft
+
+    def start_if_due(self) -> None:
+        """Start writing the held round, unless a write is in flight or began less than a minute ago."""
+        is_idle = self._latest is None or self._latest.done()
+        if self._held is not None and is_idle and time.monotonic() - self._last_start >= INTERVAL:
+            self.start(self._held)
+
+    def start(self, draft: Draft) -> None:
+        """Write ``draft`` in a thread, after any write in flight. It must not change until :meth:`wait`."""
+        self.wait()
+        self._held = None
+        self._last_start = time.monotonic()
+        self._thread = ThreadPoolExecutor(1, "best round")
+        self._latest = submit(self._thread, partial(self._complete, draft, has_model=False))
+
+    def flush(self) -> None:
+        """Write the round that is held, and wait until the disk has every round."""
+        if self._held is not None:
+            self.start(self._held)
+        self.wait()
 
     def wait(self) -> None:
-        """Wait until the thread has written the last round. This is no collective."""
+        """Wait for the write in flight. A round that is held stays in memory."""
         if self._thread is not None and self._latest is not None:
             latest = self._latest
             self._thread.shutdown()
@@ -124,14 +223,18 @@ class BestStore:
             return None
         return temporary, parts
 
-    def _complete(
-        self, snapshot: Snapshot, temporary: Path | None, parts: list[dict[str, Any]], *, has_model: bool
-    ) -> None:
-        """Add what the ``temporary`` folder lacks, and give it its name. This does not communicate."""
+    def _complete(self, draft: Draft, *, has_model: bool) -> None:
+        """Add what the draft's folder lacks, and give it its name. This does not communicate."""
+        snapshot = draft.snapshot
+        temporary = draft.folder
+        parts = draft.parts
         try:
             temporary = temporary or layout.begin(self._folder, snapshot.round)
+            for rank, data in draft.files.items():
+                record = write_durably(temporary / party_file(rank), [data])
+                parts[rank - 1]["files"] = {party_file(rank): [record.sha256, record.size]}
             if not has_model:
-                parts = [*parts, write_part(temporary, snapshot, 0, shared=True)]
+                parts = [write_part(temporary, snapshot, 0, shared=True), *parts]
             install_parts(temporary, snapshot, parts)
         except (OSError, CheckpointError) as error:
             self._give_up(snapshot.round, temporary, error)

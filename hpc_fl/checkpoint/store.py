@@ -298,22 +298,36 @@ def write_part(folder: Path, snapshot: Snapshot, rank: int, *, shared: bool) -> 
         if snapshot.pretrained:
             tensors_by_file[PRETRAINED] = snapshot.pretrained
 
-    name = f"parties-{rank:04d}.safetensors"
-    states = {party: state for party, state in snapshot.parties.items() if state}
-    if states:
-        named = {f"{party}/{key}": value for party, state in states.items() for key, value in state.items()}
-        tensors_by_file[name] = named
+    if tensors := party_tensors(snapshot):
+        tensors_by_file[party_file(rank)] = tensors
     records = write_files(
         {folder / file: tensor_chunks(tensors) for file, tensors in tensors_by_file.items()}
     )
+    files = {path.name: [record.sha256, record.size] for path, record in records.items()}
+    return describe_part(snapshot, rank) | {"files": files}
 
+
+def party_file(rank: int) -> str:
+    """Return the name of the file with the state of a rank's parties."""
+    return f"parties-{rank:04d}.safetensors"
+
+
+def party_tensors(snapshot: Snapshot) -> dict[str, Tensor]:
+    """Return the tensors of :func:`party_file` under their names there."""
+    states = snapshot.parties.items()
+    return {f"{party}/{key}": value for party, state in states for key, value in state.items()}
+
+
+def describe_part(snapshot: Snapshot, rank: int) -> dict[str, Any]:
+    """Return the result of :func:`write_part`, but without any files."""
+    with_state = [party for party, state in snapshot.parties.items() if state]
     stateless = np.setdiff1d(np.asarray(snapshot.hosted, np.int64), list(snapshot.parties))
     return {
         "round": snapshot.round,
-        "files": {path.name: [record.sha256, record.size] for path, record in records.items()},
-        "parties": {str(party): name for party in states},
+        "files": {},
+        "parties": {str(party): party_file(rank) for party in with_state},
         "stateless": layout.progressions(stateless),
-        "empty": layout.progressions(np.array(sorted(snapshot.parties.keys() - states.keys()), np.int64)),
+        "empty": layout.progressions(np.array(sorted(snapshot.parties.keys() - with_state), np.int64)),
     }
 
 

@@ -72,6 +72,11 @@ def export(
 
     checkpoint, (is_partial, pretrained, state) = open_checkpoint(run_dir, round_, read)
 
+    if round_ == "best":
+        typer.echo(
+            f"note: the best round on disk is round {int(checkpoint.name.rpartition('-')[2])}", err=True
+        )
+
     name = checkpoint.name if party is None else f"{checkpoint.name}-{party.replace('/', '-')}"
     if small:
         name = f"{name}-small"

@@ -24,6 +24,17 @@ def allgather_bytes(transport: Transport, data: bytes) -> list[bytes]:
     return [part.tobytes() for part in np.split(gathered, np.cumsum(lengths)[:-1])]
 
 
+def gather_bytes(transport: Transport, data: bytes) -> list[bytes]:
+    """Return every rank's `data` in rank order on rank 0, and empty ones elsewhere (collective)."""
+    lengths = allgather_integers(transport, len(data))[:, 0]
+    if transport.rank != 0:
+        lengths[:] = 0
+    gathered = np.empty(lengths.sum(), np.uint8)
+    to_root = [len(data)] + [0] * (transport.size - 1)
+    transport.alltoallv(np.frombuffer(data, np.uint8), to_root, gathered, lengths.tolist())
+    return [part.tobytes() for part in np.split(gathered, np.cumsum(lengths)[:-1])]
+
+
 def allgather_json(transport: Transport, value: object) -> list[Any]:
     """Return every rank's `value` in rank order. Every rank must call this.
 

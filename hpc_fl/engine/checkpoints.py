@@ -108,7 +108,7 @@ class RoundCheckpoints:
             return
         kept_by_rank = allgather_json(self._world, kept_here)
         if self._best_round == rounds_done and not all(rounds_done in kept for kept in kept_by_rank):
-            self._write_best(rounds_done, is_evaluated=False)
+            self._write_best(rounds_done, is_evaluated=False, at_once=True)
         elif not any(kept_by_rank):  # No model is left, so the next evaluated round is the best.
             self._best = self._best_round = None
 
@@ -147,16 +147,18 @@ class RoundCheckpoints:
 
             is_best = self._best_round == rounds_done
             ends_with_best = is_best and pending.due and not decision.continues
-            if pending.due or decision.is_timed:
+            is_saved = pending.due or decision.is_timed
+            if is_saved:
                 self._write(rounds_done, timed=not pending.due, marks_best=ends_with_best)
             if is_best and not ends_with_best:
                 # An evaluation may have written private values into the weights that it has scored.
-                self._write_best(rounds_done, is_evaluated=not self._is_private)
+                self._write_best(rounds_done, is_evaluated=not self._is_private, at_once=is_saved)
+            self._checkpointer.best.start_if_due()
         return stop_of_callback
 
     def _prepare_commit(self, rounds_done: int) -> tuple[Snapshot, int]:
         """Return the state that an elastic run commits, and the bytes of all ranks so far (collective)."""
-        self._checkpointer.best.wait()  # A recovery can write only the committed round's own model again.
+        self._checkpointer.best.flush()  # A recovery can write only the committed round's own model again.
         self._callbacks.before_commit()
         meta = self.meta()
         _, bytes_sent = self._records.cost()
@@ -176,20 +178,20 @@ class RoundCheckpoints:
             self._best = signed_score
             self._best_round = rounds_done
 
-    def _write_best(self, rounds_done: int, *, is_evaluated: bool) -> None:
+    def _write_best(self, rounds_done: int, *, is_evaluated: bool, at_once: bool) -> None:
         meta = {"monitor": [self._monitor.key, self._monitor.sign], **self._party_names.checkpoint_meta()}
         with self._spans("checkpoint"):
-            self._checkpointer.write_best(rounds_done, meta, is_evaluated=is_evaluated)
+            self._checkpointer.write_best(rounds_done, meta, is_evaluated=is_evaluated, at_once=at_once)
 
     def _write(self, rounds_done: int, *, timed: bool = False, marks_best: bool = False) -> None:
         began = time.perf_counter()
+        is_best = self._best_round == rounds_done
         with self._spans("checkpoint"), self._clock.timing("checkpoint"):
             meta = self.meta()
             if timed:
                 meta[TIMED] = True
-            path = self._checkpointer.write(rounds_done, meta, best=marks_best)
+            path = self._checkpointer.write(rounds_done, meta, is_best=is_best, best=marks_best)
         now = time.perf_counter()
-        is_best = self._best_round == rounds_done
         self._recorder.emit(CheckpointWritten(rounds_done, path, is_best, now - began))
         if timed or self.is_scheduled(rounds_done):
             rounds = rounds_done - self._first_round

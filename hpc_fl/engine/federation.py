@@ -141,7 +141,7 @@ class Federation:
             work=self._work,
         )
         with self._training(signals) as train, ExitStack() as at_end:
-            at_end.callback(self.checkpointer.best.wait)  # A run that fails keeps its best round too.
+            at_end.callback(self.checkpointer.best.flush)  # A run that fails keeps its best round too.
             self.checkpointer.store_frozen()
             self.begin()
             self.rounds.buffers.attributes.watch_calls()
@@ -183,7 +183,7 @@ class Federation:
     def _finish(self, decision: Decision, scores: Scores | None, began: float) -> Outcome:
         """End the background work, put the trained module together, and say how the run has ended."""
         self.rounds.halt()
-        self.checkpointer.best.wait()
+        self.checkpointer.best.flush()
         self.callbacks.after_run()
         self.rounds.buffers.attributes.finish()
         self.checkpointer.finish(self.round, self._checkpoints.meta())

@@ -94,6 +94,16 @@ def free_bytes(device: torch.device) -> float:
     return min((pool.free for pool in pools_of(device)), default=inf)
 
 
+def spare_host_bytes(local_ranks: int) -> float:
+    """Return the host memory that stays free when each of the host's ranks returns to this one's peak."""
+    status = read_counters(_PROC / "self/status")
+    below_peak = status.get("VmHWM", 0) - status.get("VmRSS", 0)
+    spare = free_bytes(torch.device("cpu")) - local_ranks * below_peak
+    if (left := address_space_left()) is not None:
+        spare = min(spare, left - below_peak)
+    return spare
+
+
 def fair_shares(devices: Sequence[torch.device], world: Transport) -> list[float]:
     """Divide each pool's free bytes evenly among all ranks' ``devices``. Every rank must call this."""
     pools = [pools_of(device) for device in devices]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
@@ -10,7 +11,8 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require_writable
-from hpc_fl.checkpoint.best_store import BestStore
+from hpc_fl.checkpoint.best_store import BestStore, Draft
+from hpc_fl.checkpoint.download import Download
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import PARTY_MODEL_PREFIXES, TIED, is_of_party_model, without_tied
 from hpc_fl.checkpoint.model_ranges import PARAMS, exact_keys
@@ -19,7 +21,7 @@ from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
 from hpc_fl.checkpoint.split.split_state import SplitState
 from hpc_fl.checkpoint.split.whole_module import first_names, host_tensors, whole_state
-from hpc_fl.checkpoint.store import MODEL, read_manifest
+from hpc_fl.checkpoint.store import MODEL, party_tensors, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
@@ -27,21 +29,25 @@ from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.slots import named_tensors, replace_tensors
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.final_model import write_final_model
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
-from hpc_fl.engine.assemble.lent_model import host_copies, lend_model
+from hpc_fl.engine.assemble.lent_model import lend_model
+from hpc_fl.engine.assemble.models.footprint import BEST_ROUND_ROOM
 from hpc_fl.engine.assemble.pretrained import LOAD_BY_HAND, describe_pretrained, is_pretrained
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.engine.rounds.global_model import GlobalModelRounds
 from hpc_fl.errors import HpcFlError, listed
 from hpc_fl.models.deferred import gather_on_host
 from hpc_fl.models.hub_kernels import disable_hub_kernels
+from hpc_fl.parallel.capacity import spare_host_bytes
 from hpc_fl.strategies.streams import split_into_fragments
 from hpc_fl.training.evaluation.measure import evaluation_mode, loading_weights
 
 _COPIED_BYTES: Final = 1 << 24
-"""A best model of up to this size is copied, so that the next round never waits for the disk."""
+"""A best model of up to this size is copied without asking whether the host has room."""
 
 
 class Checkpointer:
@@ -84,6 +90,7 @@ class Checkpointer:
         self._assembles = assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
+        self._has_lacked_room = False
         self._is_pretrained = not assembles and is_pretrained(context.model.module)
 
     def store_frozen(self) -> None:
@@ -100,14 +107,26 @@ class Checkpointer:
             self._store.write_frozen(frozen.file, tensors, self._world, remote.turn)
             self._has_stored_frozen = True
 
-    def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
-        """Write a round's checkpoint, and return its folder. With ``best``, it stands for the best round."""
-        self.best.wait()  # The metadata name the best round, so a resume must find that round.
+    def write(self, round_: int, meta: dict[str, Any], *, is_best: bool = False, best: bool = False) -> Path:
+        """Write a round's checkpoint, and return its folder.
+
+        Args:
+            round_: The number of completed rounds.
+            meta: The metadata.
+            is_best: Whether this round is the best, so that an earlier one in memory need not be written.
+            best: Whether the checkpoint also stands for the best round.
+        """
+        if is_best:
+            self.best.wait()
+        else:  # The metadata name the best round, so a resume must find that round.
+            self.best.flush()
         remote = RemoteTensors(self._context.party)
         state = self._rounds.state()
         snapshot = self._snapshot_for_files(round_, meta, state, remote)
         snapshot.model_starts = self._model_starts(state.shared[PARAMS], snapshot)
         folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
+        if best:
+            self.best.hold(None)
         self.best.prune()
         self._model_file = folder / MODEL if self._spread else None
         return folder
@@ -128,35 +147,73 @@ class Checkpointer:
             start = stop
         return starts
 
-    def write_best(self, round_: int, meta: dict[str, Any], *, is_evaluated: bool) -> None:
-        """Keep what an export needs of the round, in the background if that takes no copy of a large model.
+    def write_best(self, round_: int, meta: dict[str, Any], *, is_evaluated: bool, at_once: bool) -> None:
+        """Keep what an export needs of the round, if possible in host memory until its write is due.
 
         Args:
             round_: The number of completed rounds.
             meta: The metadata.
             is_evaluated: Whether the round has just been evaluated exactly, and not only been restored.
+            at_once: Whether the write starts now, because a checkpoint names this round as the best.
         """
         context = self._context
-        rounds = self._rounds
         remote = RemoteTensors(context.party)
         snapshot = self._snapshot_for_files(round_, meta, self._exported_state(is_evaluated), remote)
         snapshot.tensors = {}
         snapshot.model, snapshot.meta[TIED] = without_tied(snapshot.model, snapshot.meta["aliases"])
-
-        is_small = sum(tensor.nbytes for tensor in snapshot.model.values()) <= _COPIED_BYTES
-        can_lend = isinstance(rounds, GlobalModelRounds) and not self._assembles
-        if self._spread or context.party is not None or not (is_small or can_lend):
+        if context.party is not None:  # No rank has the memory for the whole model.
             self.best.write(snapshot, remote.turn)
             return
 
-        if self.best.writes_model:
-            snapshot.pretrained = host_copies(snapshot.pretrained)
-            if isinstance(rounds, GlobalModelRounds) and not is_small:
-                snapshot.model = lend_model(snapshot.model, context.model, rounds.params)
-                rounds.reclaim_params = self._wait_for_best
-            else:
-                snapshot.model = host_copies(snapshot.model)
-        self.best.start(snapshot, remote.turn)
+        # A recovery cannot write an earlier round's model, which may have been held by the lost rank.
+        can_hold = not context.config.elastic.enabled
+        if can_hold and self.best.writes_model:
+            can_hold = self._has_room(snapshot)
+        draft = self.best.collect(snapshot, remote.turn, can_hold=can_hold)
+        if draft is None:
+            return
+
+        self.best.hold(None)  # The earlier round's memory is free for this one.
+        if not can_hold or draft.folder is not None:
+            self._start_without_holding(draft)
+            return
+        draft.copy_to_host()
+        if at_once:
+            self.best.start(draft)
+        else:
+            self.best.hold(draft)
+
+    def _has_room(self, snapshot: Snapshot) -> bool:
+        """Return whether the host can hold the snapshot. Print a note the first time it has not."""
+        nbytes = _nbytes(snapshot.model) + _nbytes(party_tensors(snapshot))
+        needed = BEST_ROUND_ROOM * nbytes
+        if nbytes <= _COPIED_BYTES or needed <= spare_host_bytes(self._context.world.local_size):
+            return True
+        if not self._has_lacked_room:
+            self._has_lacked_room = True
+            text = (
+                f"note: the host has less than {format_bytes(needed)} to spare, so the best round's model is "
+                "not kept in memory, and training may wait for the disk. Give the job more memory, or set "
+                "checkpoint.best=false."
+            )
+            print_and_log(__name__, logging.INFO, text)
+        return False
+
+    def _start_without_holding(self, draft: Draft) -> None:
+        """Write the draft now, and in the background if that takes no copy of a large model."""
+        rounds = self._rounds
+        snapshot = draft.snapshot
+        if _nbytes(snapshot.model) <= _COPIED_BYTES:
+            draft.copy_to_host()
+            self.best.start(draft)
+        elif isinstance(rounds, GlobalModelRounds) and not (self._assembles or self._spread):
+            snapshot.pretrained = Download(snapshot.pretrained).result()
+            snapshot.model = lend_model(snapshot.model, self._context.model, rounds.params)
+            self.best.start(draft)
+            rounds.reclaim_params = self._wait_for_best
+        else:
+            self.best.start(draft)
+            self.best.wait()
 
     def _wait_for_best(self) -> None:
         with self._context.spans("checkpoint"):
@@ -332,6 +389,10 @@ class Checkpointer:
         self._context.model.release()
         if self._spread:  # The Hub's kernels were fetched for a GPU.
             disable_hub_kernels(self.module)
+
+
+def _nbytes(tensors: Mapping[str, Tensor]) -> int:
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors.values())
 
 
 def _writes_parties(context: RunContext, store: CheckpointStore | SeparateStores) -> bool:

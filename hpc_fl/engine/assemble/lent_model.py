@@ -6,15 +6,11 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor
 
+from hpc_fl.checkpoint.download import Download
 from hpc_fl.checkpoint.lazy import LazyTensor, read_range
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.slots import bitwise_equal
-
-
-def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a copy of each tensor in host memory."""
-    return {key: tensor.detach().to("cpu", copy=True) for key, tensor in tensors.items()}
 
 
 def lend_model(state: Mapping[str, Tensor], model: FlatModel, params: Tensor) -> dict[str, Tensor]:
@@ -38,7 +34,7 @@ def lend_model(state: Mapping[str, Tensor], model: FlatModel, params: Tensor) ->
         # A complex weight has another shape there, and a layer's eval() may have changed its weights.
         if view is not None and view.shape == tensor.shape and bitwise_equal(view.to(tensor.dtype), tensor):
             lent[key] = _read_later(view, tensor.dtype, stream)
-    return lent | host_copies({key: tensor for key, tensor in state.items() if key not in lent})
+    return lent | Download({key: tensor for key, tensor in state.items() if key not in lent}).result()
 
 
 def _read_later(view: Tensor, dtype: torch.dtype, stream: torch.cuda.Stream | None) -> LazyTensor:

@@ -114,7 +114,7 @@ class GlobalModelRounds(Rounds):
         shift: How far training starts ahead.
         is_lean: Whether the exchange uses the working model as its outbox.
         starts_in_place: Whether only the working model holds the start of a party that starts ahead.
-        reclaim_params: Waits for a thread that reads ``params``, before a round changes them.
+        reclaim_params: Waits for a thread that reads ``params``, before the next round changes them.
     """
 
     samples: NDArray[np.int64]
@@ -173,6 +173,7 @@ class GlobalModelRounds(Rounds):
 
         # 4. Apply the aggregate to the global model.
         self.reclaim_params()
+        self.reclaim_params = lambda: None
         if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
             self._server_step(plan, mixed)
 

@@ -6,6 +6,7 @@ import json
 import math
 import sys
 import threading
+import types
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble import checkpointer
 from hpc_fl.errors import CheckpointError
+from hpc_fl.parallel import capacity
 
 ROWS = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
 PEAK = [0, 0.2, 0.9, 0.5, 0.3]
@@ -52,10 +54,12 @@ def printed(capsys):
     return " ".join(capsys.readouterr().out.split())
 
 
-def export_warning(folder, round_="best"):
-    done = CliRunner().invoke(app, ["export", str(folder), "--round", round_])
+def export_warning(folder):
+    done = CliRunner().invoke(app, ["export", str(folder), "--round", "best"])
     assert done.exit_code == 0
-    return done.stderr
+    warning, _, number = done.stderr.partition("note: the best round on disk is round ")
+    assert Path(done.stdout.strip()).stem == layout.folder_name(int(number))
+    return warning
 
 
 def kept(folder):
@@ -109,6 +113,11 @@ class Peak(hpc_fl.Callback):
         return getattr(self, "score", 0.0)
 
 
+def without_room(patch):
+    patch.setattr(checkpointer, "_COPIED_BYTES", 0)
+    patch.setattr(checkpointer, "spare_host_bytes", lambda _: 0)
+
+
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize(
     ("ranks", "settings"),
@@ -123,7 +132,7 @@ class Peak(hpc_fl.Callback):
 )
 def test_the_best_round_exports_as_its_checkpoint_does(ranks, settings, is_large, tmp_path, monkeypatch):
     if is_large:
-        monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0)
+        without_room(monkeypatch)
     tree = {"rounds": 4, "evaluate": {"monitor": "f1", "mode": "max"}, "checkpoint": {"every": 1, "keep": 4}}
     tree["telemetry"] = {"report": False, "tensorboard": False}
 
@@ -151,13 +160,13 @@ def test_the_best_round_exports_as_its_checkpoint_does(ranks, settings, is_large
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, monkeypatch):
+def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, monkeypatch, capsys):
     has_trained = threading.Event()
     evaluated = {}
 
     def write_part(folder, snapshot, *arguments, write_part=best_store.write_part, **options):
         assert has_trained.wait(60)
-        # A large model is read from the run's own memory.
+        # Without room for a copy, the model is read from the run's own memory.
         assert (type(snapshot.model["weight"]) is not torch.Tensor) == is_large
         return write_part(folder, snapshot, *arguments, **options)
 
@@ -171,15 +180,112 @@ def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, m
         return {"loss": 1.0, "f1": -context.round}
 
     monkeypatch.setattr(best_store, "write_part", write_part)
-    monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0 if is_large else 100)
+    if is_large:
+        without_room(monkeypatch)
     train(tmp_path, PEAK, evaluate=evaluate, callbacks=[AfterTraining()])
     assert_equal(read_model(find_checkpoint(tmp_path, "best"))["weight"], evaluated[1])
+    assert capsys.readouterr().err.count("is not kept in memory") == is_large
     with pytest.raises(CheckpointError, match="no model of its own"):
         read_party(find_checkpoint(tmp_path, "best"), "b")
 
 
+@pytest.mark.parametrize(("ranks", "settings"), [(1, []), (2, []), (2, ["exchange.topology=ring"])])
+def test_no_round_waits_for_a_disk_that_hangs(ranks, settings, tmp_path, monkeypatch):
+    """The parties have BatchNorm's counters. Each round but the last is better, and due to be written."""
+    has_ended = threading.Event()
+
+    def begin(folder, round_, begin=layout.begin):
+        assert folder.name != "best" or has_ended.wait(60)
+        return begin(folder, round_)
+
+    class Rising(hpc_fl.Callback):
+        score = 0
+
+        def before_round(self, round_):
+            self.score = (round_ + 1) % 5
+            if round_ == 4:
+                has_ended.set()
+
+    def run(name, *more):
+        tree = {"rounds": 5, "evaluate": {"monitor": "f1", "mode": "max"}}
+        tree["telemetry"] = {"report": False, "tensorboard": False}
+
+        def on_rank(transport):
+            rising = Rising()
+            hpc_fl.train(
+                hpc_fl.make_config(tree, [*settings, *more]),
+                model=small_net,
+                dataset=hpc_fl.from_torch({"a": ROWS, "b": ROWS[:6]}, ROWS),
+                run_dir=tmp_path / name,
+                transport=transport,
+                callbacks=[rising],
+                metrics={"f1": lambda *_: rising.score},
+            )
+
+        run_ranks(ranks, on_rank, 120)
+        return tmp_path / name
+
+    monkeypatch.setattr(layout, "begin", begin)
+    monkeypatch.setattr(best_store, "INTERVAL", 0)
+    monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0)
+    monkeypatch.setattr(checkpointer, "spare_host_bytes", lambda _: math.inf)
+    best = find_checkpoint(run("held"), "best")
+    checkpoint = find_checkpoint(run("saved", "checkpoint.every=4", "checkpoint.best=false"), 4)
+    assert best.name == checkpoint.name
+    assert_equal(read_model(best), read_model(checkpoint))
+    for party in "ab":
+        assert_equal(read_party(best, party), read_party(checkpoint, party))
+
+
+@pytest.mark.parametrize(
+    ("setting", "written"),
+    [
+        ("checkpoint.every=null", [1, 4, 6, 8]),  # Round 6 is written after round 7, and round 8 at the end.
+        ("checkpoint.every=3", [1, 3, 6, 8]),  # A checkpoint's round is written at once.
+        ("elastic.enabled=true", [1, 2, 3, 4, 5, 6, 8]),
+    ],
+)
+def test_a_better_round_is_written_at_most_once_a_minute(setting, written, tmp_path, monkeypatch):
+    scores = [0, 1, 2, 3, 4, 5, 6, 0, 8, 0]
+    clock = types.SimpleNamespace(monotonic=lambda: 20.0 * len(evaluated))
+    evaluated = []
+    started = []
+
+    def evaluate(_model, _batches, context):
+        evaluated.append(context.round)
+        return {"loss": 1.0, "f1": scores[context.round]}
+
+    def start(store, draft, start=best_store.BestStore.start):
+        started.append(draft.snapshot.round)
+        start(store, draft)
+        store.wait()
+
+    monkeypatch.setattr(best_store, "time", clock)
+    monkeypatch.setattr(best_store.BestStore, "start", start)
+    train(tmp_path, scores, setting, evaluate=evaluate)
+    assert started == written
+
+
+def test_the_spare_memory_leaves_each_rank_room_for_its_peak(tmp_path, monkeypatch):
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self" / "status").write_text("VmHWM: 300\nVmRSS: 100")
+    (tmp_path / "meminfo").write_text("MemAvailable: 1000")
+    monkeypatch.setattr(capacity, "_PROC", tmp_path)
+    assert capacity.spare_host_bytes(4) == 200
+
+
 class KilledError(Exception):
     pass
+
+
+def test_a_failed_checkpoint_of_a_better_round_leaves_the_round_that_was_held(tmp_path, monkeypatch):
+    def write(*_, **__):
+        raise KilledError
+
+    monkeypatch.setattr(checkpointer.CheckpointStore, "write", write)
+    with pytest.raises(KilledError):
+        train(tmp_path, [0, 1, 2, 3])
+    assert kept(tmp_path) == [2]
 
 
 @pytest.mark.parametrize(("later", "best"), [([0.1, 0.1], 1), ([0.6, 0.1], 4)])

@@ -40,6 +40,11 @@ from hpc_fl.training.fusion import is_fused_by_default
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import state_elements_per_parameter
 
+BEST_ROUND_ROOM: Final = 4
+"""The copies of a best round that the host must be able to spare, to hold one in memory.
+
+One copy may be written while the next is held. The other half is left for state that grows meanwhile.
+"""
 _PROBE: Final = 8
 """The number of parameters of the model on which a strategy's buffers are counted."""
 _MOST_NODES: Final = 512

@@ -29,7 +29,7 @@ from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.disk import disk_space
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
-from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
+from hpc_fl.engine.assemble.models.footprint import BEST_ROUND_ROOM, Need, RunBuffers
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
@@ -240,10 +240,18 @@ class MemoryPlan:
 
     def describe_host_memory(self) -> str:
         """Return a rank's host memory, and what it means for a Slurm job."""
-        return (
+        text = (
             f"host memory: about {format_bytes(self.host_peak)} a rank, of which the interpreter and its "
             f"libraries take {format_bytes(self._libraries)}. Slurm's --mem must exceed that times the ranks "
             "of a node."
+        )
+        space = disk_space(self.buffers)
+        config = self._config
+        if not space.best_rounds or config.elastic.enabled or config.parallel.party_ranks > 1:
+            return text
+        return (
+            f"{text} With {format_bytes(BEST_ROUND_ROOM * space.best_round)} more, rank 0 keeps the best "
+            f"round ({format_bytes(space.best_round)}) in memory, and no round waits for its write."
         )
 
     def peak_table(self) -> Table:
