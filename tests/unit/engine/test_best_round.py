@@ -7,6 +7,7 @@ import math
 import sys
 import threading
 import types
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -264,6 +265,21 @@ def test_a_better_round_is_written_at_most_once_a_minute(setting, written, tmp_p
     monkeypatch.setattr(best_store.BestStore, "start", start)
     train(tmp_path, scores, setting, evaluate=evaluate)
     assert started == written
+
+
+@pytest.mark.parametrize(("name", "value"), [("_GATHERED_BYTES", 0), ("gate_of", lambda _: "a gate")])
+def test_a_rank_writes_its_parties_itself_if_they_are_large_or_behind_a_gate(
+    name, value, tmp_path, monkeypatch
+):
+    def collect(transport):
+        store = best_store.BestStore(tmp_path, transport)
+        parties = {transport.rank: {"buffer.count": torch.ones(1)}}
+        return store.collect(best_store.Snapshot(1, parties=parties), nullcontext, can_hold=True)
+
+    monkeypatch.setattr(best_store, name, value)
+    draft, _ = run_ranks(2, collect)
+    assert not draft.files
+    assert (draft.folder / "parties-0001.safetensors").exists()
 
 
 def test_the_spare_memory_leaves_each_rank_room_for_its_peak(tmp_path, monkeypatch):
