@@ -231,12 +231,16 @@ def test_the_readmes_further_line_selects_four_bits():
     assert make_config(compressed) == make_config(dense, ["exchange.codec=fourbit"])
 
 
-def test_the_changelog_begins_with_one_table_of_the_breaks():
-    release = section(ROOT / "CHANGELOG.md", hpc_fl.__version__)
-    _sentence, table, *rest = release.strip().split("\n\n")
-    assert table.startswith("| Change | Why | Upgrade |\n")
-    assert all(len(row) == 3 and all(row) for row in table_rows(table))
-    assert table_rows("\n\n".join(rest)) == []
+def test_the_changelog_begins_with_the_breaks_that_most_users_meet_and_groups_the_others():
+    releases = re.split(r"(?m)^## ", (ROOT / "CHANGELOG.md").read_text())
+    release = next(text for text in releases if text.startswith(hpc_fl.__version__))
+    _introduction, *groups, other_changes = re.split(r"(?m)^### ", release)
+    assert groups[0].startswith("What most users will meet\n")
+    for group in groups:
+        _title, table = group.strip().split("\n\n")
+        assert table.startswith("| Change | Why | Upgrade |\n")
+        assert all(len(row) == 3 and all(row) for row in table_rows(table))
+    assert table_rows(other_changes) == []
 
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
