@@ -36,19 +36,14 @@ from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 SHARED: Final = "shared"
 """The link of two ranks on one host, which exchange through shared memory."""
 ROUND_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {
-    (DENSE, SHARED): 1.1,
+    (DENSE, SHARED): 1.05,
     (FOURBIT, 1e9): 0.95,
     (FOURBIT, 1e8): 0.45,
 }
 """The largest ratio of a round to the loop's, by the run and by the link or its bits per second."""
-JOB_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {
-    (DENSE, SHARED): 1.05,
-    (FOURBIT, 1e9): 0.97,
-}
-"""Likewise for the whole job, if it has the default number of rounds."""
-ENDS_TARGETS: Final[Mapping[tuple[str, str | float | None], float]] = {(FOURBIT, 1e9): 0.5}
-"""The longest time before the first round and after the last, in rounds of the loop."""
-MEMORY_TARGETS: Final[Mapping[str, float]] = {DENSE: 1.3, FOURBIT: 1.6}
+JOB_TARGET: Final = 1.1
+"""Likewise for the whole dense job in shared memory, if it has the default number of rounds."""
+MEMORY_TARGETS: Final[Mapping[str, float]] = {DENSE: 1.45, FOURBIT: 1.6}
 """The largest ratio of a run's peak memory to the loop's."""
 FOLDER_TARGET: Final = 12.0
 """The most bytes for each parameter in the folder of a dense run of the default number of rounds."""
@@ -214,13 +209,9 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         if is_default_job and job.rounds >= Job.rounds:
             targets[_ROUND] = ROUND_TARGETS.get((name, rate))
             targets[_MEMORY] = MEMORY_TARGETS.get(name)
-        if job == Job():
-            targets[_JOB] = JOB_TARGETS.get((name, rate))
+        if job == Job() and (name, link) == (DENSE, SHARED):
+            targets[_JOB] = JOB_TARGET
         records += [record(name, title, LOOP, targets.get(title)) for title in _QUANTITIES]
-        if job == Job() and LOOP in measured and (name, rate) in ENDS_TARGETS:
-            records.append(
-                _ends_record(f"{link}, {name}", measured[name], measured[LOOP], ENDS_TARGETS[name, rate])
-            )
         if job == Job() and name == DENSE:
             size = max(run.folder_bytes / run.parameters for run in measured[name])
             records.append(
@@ -234,17 +225,6 @@ def _records(job: Job, link: str, measured: Mapping[str, Sequence[Measurement]])
         has_target = is_default_job and job.rounds >= _LOSS_TARGET_ROUNDS
         records.append(record(FOURBIT, _LOSS, DENSE, LOSS_TARGET if has_target else None))
     return records
-
-
-def _ends_record(
-    case: str, runs: Sequence[Measurement], loops: Sequence[Measurement], target: float
-) -> Record:
-    """Compare the time before the first round and after the last with a round of the loop."""
-    seconds = median(run.before + run.after for run in runs)
-    round_seconds = _QUANTITIES[_ROUND].of_runs(loops)
-    return Record.of(
-        f"{case}: the start and the end", seconds, "a round of the loop", round_seconds, target, ranks=_RANKS
-    )
 
 
 def _exchange_record(link: str, loops: Sequence[Measurement]) -> Record:

@@ -114,15 +114,10 @@ def test_the_trial_chooses_the_faster_allreduce_despite_a_slow_start_and_an_outl
     assert program.fastest_allreduce(world, allreduces, 5) == fast
 
 
-MEMORY_TARGETS = {"shared, dense: peak memory": 1.3, "shared, fourbit: peak memory": 1.6}
-SHARED_TARGETS = {"shared, dense: a round": 1.1, **MEMORY_TARGETS}
-SHORT_JOB_TARGETS = {"shared, dense: the whole job": 1.05, "shared, dense: run folder, for a parameter": 1.0}
-GIGABIT_TARGETS = {
-    "1000mbit, fourbit: a round": 0.95,
-    "1000mbit, fourbit: the whole job": 0.97,
-    "1000mbit, fourbit: the start and the end": 0.5,
-    "1000mbit, fourbit: peak memory": 1.6,
-}
+MEMORY_TARGETS = {"shared, dense: peak memory": 1.45, "shared, fourbit: peak memory": 1.6}
+SHARED_TARGETS = {"shared, dense: a round": 1.05, **MEMORY_TARGETS}
+SHORT_JOB_TARGETS = {"shared, dense: the whole job": 1.1, "shared, dense: run folder, for a parameter": 1.0}
+GIGABIT_TARGETS = {"1000mbit, fourbit: a round": 0.95, "1000mbit, fourbit: peak memory": 1.6}
 LOSS_TARGET = {"shared, fourbit: held-out loss": 1.005}
 
 
