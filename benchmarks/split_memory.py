@@ -184,7 +184,7 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
 
 def predict(settings: dict[str, Any]) -> list[int]:
     """Return the peaks that ``hpc-fl plan`` prints, on the CPU without the idle process."""
-    from hpc_fl.engine.assemble import MemoryPlan
+    from hpc_fl.engine.advice.memory import MemoryPlan
 
     idle = resident()["VmRSS"]
     peaks = MemoryPlan(make_config(settings)).peaks

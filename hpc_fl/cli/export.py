@@ -207,7 +207,7 @@ def _export_pretrained(
 
 def _fitted_despite_noise(run: RunDir) -> bool:
     """Return whether a run with differential privacy fitted its preprocessing to the data."""
-    from hpc_fl.engine.assemble.data.data_privacy import is_private
+    from hpc_fl.engine.plan.data.data_privacy import is_private
     from hpc_fl.tables import Preprocessor
 
     try:

@@ -193,8 +193,8 @@ def plan(
 ) -> None:
     """Predict a run's memory and disk space, and a split's stages."""
     from hpc_fl.engine.advice.header import describe_codec
+    from hpc_fl.engine.advice.memory import MemoryPlan
     from hpc_fl.engine.advice.residuals import residual_advice
-    from hpc_fl.engine.assemble import MemoryPlan
     from hpc_fl.parallel.traced.split import host_memory_warning
 
     memory = MemoryPlan(load(settings), ranks)

@@ -1,7 +1,7 @@
 """The options under which a party may train on another rank than its home rank.
 
 This is an allow-list, so a new option keeps parties at home until it is added here. The engine also asks the
-data, the model and the callbacks (``engine/assemble/data/moving.py``).
+data, the model and the callbacks (``engine/plan/data/moving.py``).
 """
 
 from __future__ import annotations

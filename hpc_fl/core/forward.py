@@ -166,7 +166,7 @@ def describe_inputs(inputs: Any) -> str:
 
 @dataclass(frozen=True)
 class ModelCall:
-    """The convention by which a module takes a batch. :mod:`hpc_fl.training.objectives.probe` finds it.
+    """The convention by which a module takes a batch. :mod:`hpc_fl.engine.trials.probe` finds it.
 
     Attributes:
         entries: How the entries of a dictionary are passed: as ``keywords``, as ``positional`` arguments, or

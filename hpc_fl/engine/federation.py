@@ -22,8 +22,6 @@ from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.core.telemetry.events import Recorder, RoundPassed
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
-from hpc_fl.engine.assemble.checkpointer import Checkpointer
-from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.training.own_models import judges_by_own_models
 from hpc_fl.engine.callbacks.audit import AuditLogging
 from hpc_fl.engine.callbacks.base import Callback
@@ -36,6 +34,7 @@ from hpc_fl.engine.evaluations import RoundEvaluations
 from hpc_fl.engine.meetings import Meetings, why_barrier
 from hpc_fl.engine.metrics import Measurement, RoundRecords, make_records
 from hpc_fl.engine.outcome import Outcome
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.reporter import RoundReporter
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds import Rounds
@@ -43,6 +42,7 @@ from hpc_fl.engine.rounds.gossip import GossipRounds, LocalRound
 from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
 from hpc_fl.engine.rounds.rounds import FinishedRound, TrainedRound, with_agreed_stop
 from hpc_fl.engine.run_control import RunControl
+from hpc_fl.engine.saving.checkpointer import Checkpointer
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
 

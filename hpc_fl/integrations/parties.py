@@ -22,7 +22,7 @@ from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.integrations.mean_model import MeanModel
 from hpc_fl.integrations.party_norms import norms_inside
 from hpc_fl.integrations.rank_files import is_state, peek, save_state
-from hpc_fl.models.trials.preserve import digest_in_place
+from hpc_fl.models.state.preserve import digest_in_place
 from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
 from hpc_fl.optimizers.diloco.words import describe_layout
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.models.deferred import drop_residents, has_residents
-from hpc_fl.models.trials.preserve import ModuleState
+from hpc_fl.models.state.preserve import ModuleState
 from hpc_fl.parallel.capacity import fair_shares
 from hpc_fl.parallel.workers import Workers
 

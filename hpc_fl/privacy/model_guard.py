@@ -1,7 +1,8 @@
 """The rule on which every epsilon rests, and its enforcement while a model trains and is evaluated.
 
 Each parameter and buffer of the global model either changes only through the mechanism's output, or keeps a
-value that no private row has touched. :mod:`hpc_fl.privacy.trials` covers the passes that build the model.
+value that no private row has touched. :mod:`hpc_fl.engine.trials.private` covers the passes that build
+the model.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final, Literal
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.gradients import preserved_freezing
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.trials.preserve import Digest, digest, state_tensors
+from hpc_fl.models.state.preserve import Digest, digest, state_tensors
 from hpc_fl.privacy.record import PrivacyRecord
 
 OnLeak = Literal["raise", "withdraw", "withdraw_earlier"]

@@ -30,7 +30,7 @@ from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import ConfigError, ModelError, few
-from hpc_fl.models.trials.object_state import SCALARS, UNSET, Change, ObjectState, Place
+from hpc_fl.models.state.object_state import SCALARS, UNSET, Change, ObjectState, Place
 from hpc_fl.training.function_state import pack_state, unpack_state
 
 _MEMORY_SHARE: Final = 0.1

@@ -14,10 +14,10 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
 from hpc_fl.data.batch import Batch
 from hpc_fl.engine.session import Session
+from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.errors import ModelError
 from hpc_fl.parallel import split
 from hpc_fl.training.executors.batched import step_bytes
-from hpc_fl.training.objectives.probe import find_call
 
 pytestmark = pytest.mark.standin
 

@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.models.trials.frozen_writes import FrozenWatch
+from hpc_fl.models.state.frozen_writes import FrozenWatch
 
 
 @pytest.mark.usefixtures("sanitized")

@@ -13,7 +13,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.models.trials.preserve import digest_in_place
+from hpc_fl.models.state.preserve import digest_in_place
 from hpc_fl.parallel import split
 
 

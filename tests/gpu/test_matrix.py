@@ -12,7 +12,7 @@ from support.grids import FULL
 from torch import nn
 
 import hpc_fl
-from hpc_fl.engine.assemble.data import moving
+from hpc_fl.engine.plan.data import moving
 from hpc_fl.strategies.specs import SPECS, FedAvgMSpec
 
 VIA_CPU = ("codec-", "sparse-", "mixer-", "exchange-", "training-adam", *QUICK)

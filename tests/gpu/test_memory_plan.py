@@ -10,7 +10,7 @@ from matrix_runner import GPU, run_leg
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ModelError
 

@@ -15,8 +15,8 @@ from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import QTopK
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.engine.assemble import MemoryPlan
-from hpc_fl.engine.assemble.models import devices, lean
+from hpc_fl.engine.advice.memory import MemoryPlan
+from hpc_fl.engine.plan.models import devices, lean
 from hpc_fl.parallel import capacity
 from hpc_fl.training.executors.loop import LocalStepper
 

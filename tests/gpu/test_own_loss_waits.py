@@ -71,7 +71,7 @@ def waits(folder, data, settings, batches):
 )
 def test_more_batches_add_no_wait(data, settings, tmp_path, monkeypatch):
     # A split model's check reads its losses, in ever fewer steps.
-    monkeypatch.setattr("hpc_fl.engine.assemble.models.own_loss_check.OwnLossCheck.__call__", lambda *_: None)
+    monkeypatch.setattr("hpc_fl.training.pipeline.own_loss_check.OwnLossCheck.__call__", lambda *_: None)
     few, many = (waits(tmp_path, data, settings, batches) for batches in (1, 3))
     assert len(many) == len(few), f"{few}\n{many}"
 

@@ -11,7 +11,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.advice.notices import run_notices
-from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.plan.models.devices import main_device, make_workers
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 

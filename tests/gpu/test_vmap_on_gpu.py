@@ -13,7 +13,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.rng import key
-from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.session import Session
 from hpc_fl.training.executors import auto, batched
 from hpc_fl.training.executors.dropout import Draw, GroupMasks

@@ -10,7 +10,7 @@ from mpi4py import MPI
 import hpc_fl
 from hpc_fl.checkpoint import CheckpointStore
 from hpc_fl.cli.export import export
-from hpc_fl.engine.assemble.checkpointer import Checkpointer
+from hpc_fl.engine.saving.checkpointer import Checkpointer
 
 added = {}
 

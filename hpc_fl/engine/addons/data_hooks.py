@@ -7,9 +7,9 @@ from hpc_fl.config import Config
 from hpc_fl.data.local import LocalData, Preprocessing
 from hpc_fl.data.source import Array, Dataset
 from hpc_fl.engine.addons.loader import load_sites
-from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.data.stores import Stores
+from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.parties.stores import Stores
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.rundir import RunDir
 
 

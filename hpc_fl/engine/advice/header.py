@@ -10,8 +10,8 @@ from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.training.loss import loss_name
 from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.training.loss import loss_name
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import few
 from hpc_fl.gossip.topology import Schedule

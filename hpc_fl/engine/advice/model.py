@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from hpc_fl.config import Config
 from hpc_fl.engine.assemble.placed_model import PlacedModel
-from hpc_fl.engine.assemble.training.loss import FIRST_IS_SCORED, output_width, takes_second_softmax
+from hpc_fl.engine.plan.training.loss import FIRST_IS_SCORED, output_width, takes_second_softmax
+from hpc_fl.engine.trials.forward import TrialResult
+from hpc_fl.engine.trials.probabilities import class_dims
 from hpc_fl.errors import few
-from hpc_fl.models.trials.forward import TrialResult
 from hpc_fl.training.objectives.losses import Loss, NegativeLogLikelihood
-from hpc_fl.training.objectives.probabilities import class_dims
 
 
 def model_notices(placed: PlacedModel, loss: Loss) -> Iterator[str]:

@@ -19,11 +19,11 @@ from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.models.devices import why_unsharded
-from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.gossip import choose_gossip
+from hpc_fl.engine.plan.models.devices import why_unsharded
 from hpc_fl.engine.plan.stable_rate import rate_notices
+from hpc_fl.engine.plan.training.function import keeps_metrics_private
 from hpc_fl.errors import few
 from hpc_fl.gossip.training import warnings_of
 from hpc_fl.models.frozen_norms import held_norms

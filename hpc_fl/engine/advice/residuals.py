@@ -1,7 +1,7 @@
 """Tells a run whose checkpoints are mostly error-feedback residuals which keys shrink them."""
 
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.engine.assemble.models.footprint import RunBuffers
+from hpc_fl.engine.plan.models.footprint import RunBuffers
 from hpc_fl.engine.plan.resolve import with_exchange
 from hpc_fl.errors import ConfigError
 

@@ -23,12 +23,9 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.addons.data_hooks import data_hooks
-from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.online import Online
-from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.parts import empty_batch
-from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise
@@ -41,6 +38,9 @@ from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.callbacks.online_data import OnlineData
 from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.engine.callbacks.pruning import Pruning
+from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.plan.data.data_privacy import is_private
+from hpc_fl.engine.plan.training.function import keeps_metrics_private
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import ConfigError, DataError

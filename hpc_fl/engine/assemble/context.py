@@ -34,32 +34,18 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
-from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
-from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.refusals import require_usable_data
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import require_no_other_division, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
-from hpc_fl.engine.assemble.models.attributes import attribute_rules, find_state
-from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
-from hpc_fl.engine.assemble.models.splits.separable_loss import require_separable_loss
 from hpc_fl.engine.assemble.parts import make_cohort, make_schedule, read_data
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
 from hpc_fl.engine.assemble.privacy import as_trial, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
-from hpc_fl.engine.assemble.training.ambiguity import require_one_reading
-from hpc_fl.engine.assemble.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
-from hpc_fl.engine.assemble.training.group_memory import with_group_size
-from hpc_fl.engine.assemble.training.users_loss import with_users_loss
 from hpc_fl.engine.assemble.training.work import (
     make_work,
     measure_speeds,
@@ -67,10 +53,24 @@ from hpc_fl.engine.assemble.training.work import (
     steps_per_party,
 )
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.components import has_parameter, make_components
+from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
+from hpc_fl.engine.plan.data.moving import TrainingPlacement, place_training
+from hpc_fl.engine.plan.data.refusals import require_usable_data
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.data.site_division import require_no_other_division, with_sites_as_parties
+from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.engine.plan.stable_rate import with_stable_rate
+from hpc_fl.engine.plan.training.ambiguity import require_one_reading
+from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
+from hpc_fl.engine.plan.training.function import evaluation_function, local_function, why_no_epsilon
+from hpc_fl.engine.plan.training.group_memory import with_group_size
+from hpc_fl.engine.trials.attributes import attribute_rules, find_state
+from hpc_fl.engine.trials.separable_loss import require_separable_loss
+from hpc_fl.engine.trials.users_loss import with_users_loss
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord

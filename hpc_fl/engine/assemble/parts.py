@@ -19,9 +19,9 @@ from hpc_fl.config.exchange import FromFile
 from hpc_fl.config.section import Named
 from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.data.data_privacy import split_rule
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.plan.components import component
+from hpc_fl.engine.plan.data.data_privacy import split_rule
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
 from hpc_fl.gossip.blocks import period_edges

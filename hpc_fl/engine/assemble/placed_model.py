@@ -19,14 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.assemble.data.data_privacy import guards_model
-from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
-from hpc_fl.engine.assemble.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
-from hpc_fl.engine.assemble.models.float64 import keeps_float64
-from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
@@ -36,17 +29,24 @@ from hpc_fl.engine.assemble.models.model import (
 )
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
-from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
+from hpc_fl.engine.parties.parties import Parties, require_known_shapes
 from hpc_fl.engine.plan.algorithm import Algorithm, plan_algorithm
 from hpc_fl.engine.plan.auto_codec import measured_choice
 from hpc_fl.engine.plan.collective import passes_through_host
 from hpc_fl.engine.plan.components import Components
+from hpc_fl.engine.plan.data.data_privacy import guards_model
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
+from hpc_fl.engine.plan.models.devices import is_distributed, main_device, make_workers
+from hpc_fl.engine.plan.models.float64 import keeps_float64
+from hpc_fl.engine.plan.models.footprint import RunBuffers
 from hpc_fl.engine.plan.resolve import with_codec, with_parties, with_split
 from hpc_fl.engine.plan.step_ahead import watching_hook
+from hpc_fl.engine.plan.training.function import trained_by_function
+from hpc_fl.engine.trials.changing_frozen import with_changing_frozen
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
+from hpc_fl.models.state.first_call import FIRST_CALL_ADVICE
 from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import room_for_residents
 

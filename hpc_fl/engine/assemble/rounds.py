@@ -19,7 +19,6 @@ from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
@@ -27,7 +26,6 @@ from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
@@ -50,7 +48,9 @@ from hpc_fl.engine.callbacks.model_checks import ModelChecks
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.plan.components import make_decentralised, make_strategy
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.gossip import choose_gossip, recorded_choice, recorded_momentum
+from hpc_fl.engine.plan.models import lean
 from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.visits import Visits

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.rounds.selection import ByNorm, HighestLoss, Lazy, Predicted, Selection
 from hpc_fl.strategies import Strategy
 from hpc_fl.training.evaluation.measure import Measure

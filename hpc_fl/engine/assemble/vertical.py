@@ -7,11 +7,11 @@ from typing import Any
 
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.data.data_privacy import VERTICAL_NO_BOUND
-from hpc_fl.engine.assemble.data.parties import Alignment
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.training.work import targets_of
+from hpc_fl.engine.parties.parties import Alignment
+from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND
 from hpc_fl.engine.rounds import VerticalRounds
 from hpc_fl.engine.rounds.vertical import LocalColumns
 from hpc_fl.exchange import Transforms

@@ -22,7 +22,7 @@ from hpc_fl.core.generators import restored_generators
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.trials.undo import trial
+from hpc_fl.models.state.undo import trial
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.strategies.delay import TRAIN
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores

@@ -18,7 +18,7 @@ from hpc_fl.core.telemetry.spans import Trace
 from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
 from hpc_fl.core.telemetry.trackers import TRACKERS, MLflowCrashSink
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.rundir import DATA, GIVEN, OWN_FOLDERS, RunDir
 
 

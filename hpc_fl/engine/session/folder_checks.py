@@ -14,9 +14,9 @@ from hpc_fl.config.accept import TEST_ROWS_IN_TRAINING, how_to_accept
 from hpc_fl.core.telemetry.events import CheckpointWritten
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.assemble.data.data_privacy import split_rule
-from hpc_fl.engine.assemble.pretrained import has_adapters, is_pretrained
+from hpc_fl.engine.plan.data.data_privacy import split_rule
 from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.saving.pretrained import has_adapters, is_pretrained
 from hpc_fl.engine.session.storage import Storage, resized_parties
 from hpc_fl.errors import ConfigError, HpcFlError
 

@@ -49,15 +49,12 @@ from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_rounds
 from hpc_fl.engine.assemble.context import assemble_run
-from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
-from hpc_fl.engine.assemble.training.student import Student
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.commits import SENT
 from hpc_fl.engine.callbacks.group import CallbackGroup
@@ -66,6 +63,8 @@ from hpc_fl.engine.federation import Federation
 from hpc_fl.engine.meetings import barrier_fact
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.outcome import Outcome
+from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN
 from hpc_fl.engine.report.warned import describe_divergence
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
@@ -90,6 +89,7 @@ from hpc_fl.engine.session.folder_checks import require_no_loss
 from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
+from hpc_fl.engine.session.student import Student
 from hpc_fl.engine.session.worker import opens_same_data
 from hpc_fl.errors import HpcFlError, few
 from hpc_fl.models.cnn import without_fast_layout

@@ -17,9 +17,9 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FOLDERS
 from hpc_fl.core.packed import is_packed
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.callbacks.record_copies import RecordCopies
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.recovery import Recovery
 

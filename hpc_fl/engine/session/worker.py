@@ -18,10 +18,10 @@ from hpc_fl.data import DataLike, Dataset
 from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import data_reader
-from hpc_fl.engine.assemble.data.data_privacy import split_rule
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.model import make_module
+from hpc_fl.engine.plan.data.data_privacy import split_rule
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session.files import is_enabled
 from hpc_fl.errors import ConfigError

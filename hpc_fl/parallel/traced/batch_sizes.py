@@ -14,7 +14,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import TraceError
-from hpc_fl.models.trials.preserve import digest
+from hpc_fl.models.state.preserve import digest
 from hpc_fl.parallel.traced.capture import Capture, SizedTrace, capture_like
 from hpc_fl.parallel.traced.python_state import changing_state_error
 from hpc_fl.parallel.traced.shapes import Checked, traced_shapes_hold

@@ -10,7 +10,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.errors import listed
-from hpc_fl.models.trials.preserve import digest, preserved_buffers
+from hpc_fl.models.state.preserve import digest, preserved_buffers
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.traced.capture import Capture, without_compilation
 from hpc_fl.parallel.traced.independence import BATCH_NORMS, two_different

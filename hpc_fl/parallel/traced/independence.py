@@ -24,7 +24,7 @@ from hpc_fl.core.backends import agrees_despite_tf32
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import MicrobatchError, TraceError
 from hpc_fl.models.deferred import materialize
-from hpc_fl.models.trials.preserve import preserved_buffers
+from hpc_fl.models.state.preserve import preserved_buffers
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
 from hpc_fl.parallel.traced.capture import Capture
 from hpc_fl.parallel.traced.failures import as_trace_error

@@ -30,7 +30,7 @@ from hpc_fl.core.memory_limit import address_space_left
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.trials.preserve import preserved_buffers
+from hpc_fl.models.state.preserve import preserved_buffers
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.traced.plan import Plan
 from hpc_fl.parallel.traced.samples import divide, leaf_dims

@@ -18,7 +18,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import TraceError
-from hpc_fl.models.trials.preserve import preserved_buffers
+from hpc_fl.models.state.preserve import preserved_buffers
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
 from hpc_fl.parallel.traced.capture import Capture, without_compilation
 from hpc_fl.parallel.traced.cut import Layer, compile_stages

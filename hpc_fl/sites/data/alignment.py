@@ -22,7 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.people import normalise_id
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.local_parties import has_warnings
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.sites.data.site_checks import site_warning_notices

@@ -15,10 +15,10 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.data.people import RunPeople, known_people
 from hpc_fl.data.source import Array
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.data.stores import Stores
 from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
+from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.parties.stores import Stores
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.sites.data.alignment import AlignedTables, align_tables
 from hpc_fl.sites.data.preprocess import count_sites, preprocess, require_declared_columns
 from hpc_fl.sites.data.site_checks import SiteComparison

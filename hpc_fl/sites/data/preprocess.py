@@ -24,8 +24,8 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.privacy import check_secure_cohort_size
-from hpc_fl.engine.assemble.data.data_privacy import is_private, require_guarantee, unbounded_steps
-from hpc_fl.engine.assemble.data.refusals import LOSSES_OF_NUMBERS, require_dense_labels
+from hpc_fl.engine.plan.data.data_privacy import is_private, require_guarantee, unbounded_steps
+from hpc_fl.engine.plan.data.refusals import LOSSES_OF_NUMBERS, require_dense_labels
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.opened import require_first_sum
 from hpc_fl.privacy.statistics import statistics_sum

@@ -19,13 +19,13 @@ from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import digest, rounded_content
 from hpc_fl.data.local import label_offset_warning
 from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
-from hpc_fl.engine.assemble.data.data_privacy import (
+from hpc_fl.engine.plan.data.data_privacy import (
     is_private,
     needs_guarantee,
     require_guarantee,
     unbounded_steps,
 )
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError, few
 from hpc_fl.privacy.statistics import statistics_sum
 

@@ -18,10 +18,10 @@ from hpc_fl.core.rng import key
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE, InitialWeights
-from hpc_fl.models.trials.object_state import ObjectState
-from hpc_fl.models.trials.preserve import digest_in_place, preserved_buffers
-from hpc_fl.models.trials.set_up import drawn_at_first_call, holds_arrays
+from hpc_fl.models.state.first_call import FIRST_CALL_ADVICE, InitialWeights
+from hpc_fl.models.state.object_state import ObjectState
+from hpc_fl.models.state.preserve import digest_in_place, preserved_buffers
+from hpc_fl.models.state.set_up import drawn_at_first_call, holds_arrays
 from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executors.function import SampleCount

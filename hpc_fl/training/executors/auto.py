@@ -20,7 +20,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.models.trials.undo import has_small_frozen_part, trial
+from hpc_fl.models.state.undo import has_small_frozen_part, trial
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
 from hpc_fl.training.executors.batched import (
     VmapExecutor,

@@ -16,8 +16,8 @@ from hpc_fl.core.flat.casts import UncastTensors
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
-from hpc_fl.models.trials.object_state import ObjectState
-from hpc_fl.models.trials.preserve import Digest, digest_in_place
+from hpc_fl.models.state.object_state import ObjectState
+from hpc_fl.models.state.preserve import Digest, digest_in_place
 from hpc_fl.training.batch_dtypes import in_dtype_of
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators

@@ -30,7 +30,7 @@ from hpc_fl.core.gradients import gradients_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.models.trials.object_state import ObjectState
+from hpc_fl.models.state.object_state import ObjectState
 from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify

@@ -16,8 +16,8 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble import make_model
 from hpc_fl.engine.session import Session
+from hpc_fl.engine.trials.forward import trial_forward
 from hpc_fl.errors import HpcFlError, ModelError
-from hpc_fl.models.trials.forward import trial_forward
 
 FEATURES, CLASSES = 6, 3
 

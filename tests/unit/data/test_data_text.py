@@ -18,7 +18,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data import text
 from hpc_fl.data.builtin.text import TextSource
 from hpc_fl.data.source import Source, repeatable
-from hpc_fl.engine.assemble.data import stores
+from hpc_fl.engine.parties import stores
 from hpc_fl.engine.report.comparison import table
 from hpc_fl.engine.report.folder import read_run
 from hpc_fl.engine.report.groups import read_groups

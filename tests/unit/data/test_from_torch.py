@@ -12,7 +12,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, d
 import hpc_fl
 from hpc_fl import from_torch
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.training.batching.batches import LocalSteps, plan_batches
 

@@ -15,7 +15,7 @@ import hpc_fl
 from hpc_fl import from_torch
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.data.stores.parties import Request
-from hpc_fl.engine.assemble.data import stores
+from hpc_fl.engine.parties import stores
 from hpc_fl.errors import DataError
 
 LOOP = {"training": TRAINING | {"executor": "loop"}}

@@ -15,7 +15,7 @@ from hpc_fl.checkpoint.layout import progressions
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import PartyStore, partition, synthetic
-from hpc_fl.engine.assemble.data import stores as assembled
+from hpc_fl.engine.parties import stores as assembled
 from hpc_fl.errors import CheckpointError
 
 SOME: dict[str, Any] = {

@@ -12,7 +12,7 @@ import hpc_fl
 from hpc_fl import from_torch
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
 

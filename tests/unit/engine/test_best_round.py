@@ -25,7 +25,7 @@ from hpc_fl.checkpoint.model_file import find_checkpoint, read_model, read_party
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.assemble import checkpointer
+from hpc_fl.engine.saving import checkpointer
 from hpc_fl.errors import CheckpointError
 from hpc_fl.parallel import capacity
 

@@ -14,7 +14,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
-from hpc_fl.models.trials.frozen_writes import FrozenWatch
+from hpc_fl.models.state.frozen_writes import FrozenWatch
 
 DATA = {"name": "synthetic", "samples": 96, "shape": [6], "classes": 3, "test_samples": 20}
 SETTINGS = {"rounds": 3, "parties": 2, "data": DATA, "partition": "shuffle", "telemetry": QUIET}
@@ -254,7 +254,7 @@ def test_sites_refuse_a_teacher_in_round_1_with_advice_that_gives_plain_fedavg(t
 
 @pytest.mark.parametrize("model", [LATE, Taught], ids=["late", "mostly frozen"])
 def test_sites_refuse_a_write_that_no_trial_would_find(model, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("hpc_fl.models.trials.frozen_writes.has_small_frozen_part", lambda _: False)
+    monkeypatch.setattr("hpc_fl.models.state.frozen_writes.has_small_frozen_part", lambda _: False)
     with pytest.raises(SystemExit):
         train_sites(model, tmp_path, rounds=8)
     assert "accept=[frozen_parameters_differ]" in caplog.text

@@ -13,7 +13,7 @@ from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.session import Session
 
 ADAM = {"steps": 1, "executor": "loop", "optimizer": {"name": "AdamW"}}

@@ -13,7 +13,7 @@ from hpc_fl.cli.app import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import TopK
 from hpc_fl.engine.advice.header import describe_run, header_of
-from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies import ADPSGD, DPSGD, FedAvgM, FedBuff, Scaffold

@@ -19,7 +19,7 @@ from hpc_fl.checkpoint import CheckpointStore
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.assemble.models.memory import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.sites.policy.functions import references_in
 

@@ -15,7 +15,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.placement import why_parties_stay
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.advice.header import describe_run
-from hpc_fl.engine.assemble.data import moving
+from hpc_fl.engine.plan.data import moving
 from hpc_fl.engine.plan.resolve import with_arguments
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ConfigError

@@ -10,8 +10,8 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.collectives.residual import Residual
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.advice.residuals import residual_advice
-from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError

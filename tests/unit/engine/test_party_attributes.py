@@ -24,9 +24,9 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.forward import PLAIN_CALL
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.models.trials.object_state import ObjectState
-from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up
-from hpc_fl.models.trials.undo import trial
+from hpc_fl.models.state.object_state import ObjectState
+from hpc_fl.models.state.set_up import call_in_both_modes, make_set_up
+from hpc_fl.models.state.undo import trial
 
 # ruff: noqa: NPY002
 
@@ -740,7 +740,7 @@ class Merging(nn.Linear):
 
 
 def test_no_trial_leaves_an_adapter_merged_into_a_base_that_is_too_large_to_copy(tmp_path, monkeypatch):
-    monkeypatch.setattr("hpc_fl.models.trials.undo.has_small_frozen_part", lambda _: False)
+    monkeypatch.setattr("hpc_fl.models.state.undo.has_small_frozen_part", lambda _: False)
     trained = train(Merging, tmp_path, sites={"a": SITES["a"]}).train()
     torch.testing.assert_close(trained.weight, torch.full((2, 4), 0.5))
 
@@ -763,7 +763,7 @@ def test_a_cache_that_a_change_of_mode_clears_is_harmless(tmp_path):
 @pytest.mark.every_case
 @pytest.mark.parametrize("case", ["whole", "frozen", "private"])
 def test_rwkv_is_refused_while_it_rescales_its_weights_for_each_mode(case, tmp_path, monkeypatch):
-    monkeypatch.setattr("hpc_fl.models.trials.undo.has_small_frozen_part", lambda _: False)
+    monkeypatch.setattr("hpc_fl.models.state.undo.has_small_frozen_part", lambda _: False)
     transformers = pytest.importorskip("transformers")
     tokens = torch.randint(20, (4, 6), generator=torch.Generator().manual_seed(0))
     rows = [{"input_ids": row, "labels": row} for row in tokens]

@@ -505,7 +505,7 @@ def test_a_configuration_of_the_users_outlasts_a_resume(tmp_path):
 def test_the_runs_own_configuration_does_not_outlast_a_failure(tmp_path, monkeypatch):
     job = Job(tmp_path)
     job.train(None, rounds=1)
-    monkeypatch.setattr("hpc_fl.engine.assemble.pretrained._configuration", lambda _: 1 / 0)
+    monkeypatch.setattr("hpc_fl.engine.saving.pretrained._configuration", lambda _: 1 / 0)
     job.train(None, resume=True)
     assert not (job.run / "config.json").exists()
 

@@ -13,9 +13,9 @@ from torch import nn
 
 from hpc_fl import models
 from hpc_fl.core.slots import as_bytes
+from hpc_fl.engine.trials.forward import trial_forward
 from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import DeferredTensor, build_deferred, materialize
-from hpc_fl.models.trials.forward import trial_forward
 
 CPU = torch.device("cpu")
 

@@ -34,7 +34,7 @@ integrations/trainer_evaluation.py
 integrations/trainer_launch.py
 integrations/transformers.py
 models/deferred/tensor.py
-models/trials/object_state.py
+models/state/object_state.py
 optimizers/buckets/bucketing.py
 optimizers/parties/checkpoint.py
 parallel/traced/python_state.py

@@ -17,7 +17,7 @@ from hpc_fl.data import LocalData, Source, as_local
 from hpc_fl.data.local import training_people
 from hpc_fl.data.people import known_people
 from hpc_fl.data.provenance import AS_GIVEN
-from hpc_fl.engine.assemble.data.data_privacy import privacy_claim
+from hpc_fl.engine.plan.data.data_privacy import privacy_claim
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
 from hpc_fl.tables import files

@@ -119,7 +119,7 @@ def test_accuracy_ignores_padding_with_a_custom_loss(tmp_path: Path, monkeypatch
         )
         return losses.mean(1)
 
-    monkeypatch.setattr("hpc_fl.engine.assemble.training.users_loss.import_function", lambda *_: smoothed)
+    monkeypatch.setattr("hpc_fl.engine.trials.users_loss.import_function", lambda *_: smoothed)
     (x, y), (x_test, y_test) = tokens(), tokens(13, 1)
     training = {"loss": "mine:smoothed", "executor": "loop"}
     result = run(from_arrays("padded", x, y, x_test, y_test), decoder, tmp_path, training=training)

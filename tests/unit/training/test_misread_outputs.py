@@ -10,8 +10,8 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.data.batch import Batch
+from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.errors import ModelError
-from hpc_fl.training.objectives.probe import find_call
 
 GENERATOR = torch.Generator().manual_seed(0)
 X = torch.randn(9, 4, generator=GENERATOR)

@@ -11,8 +11,8 @@ from torch.nn import functional as F  # noqa: N812
 import hpc_fl
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data.batch import Batch
+from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.errors import DataError, ModelError
-from hpc_fl.training.objectives.probe import find_call
 
 
 def module(forward):

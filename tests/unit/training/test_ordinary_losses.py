@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 
 import hpc_fl
 from hpc_fl.core.forward import logits_of
-from hpc_fl.engine.assemble.models.memory import MemoryPlan
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError, ModelError
 
 LR = 0.3

@@ -10,9 +10,9 @@ import hpc_fl
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import Batch
+from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.training.evaluation.measure import _activation_bytes
 from hpc_fl.training.executors import auto
-from hpc_fl.training.objectives.probe import find_call
 
 
 def test_evaluation_sizes_its_batches_under_the_lock_of_the_generators():

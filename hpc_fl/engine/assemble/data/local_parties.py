@@ -27,10 +27,10 @@ from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
 from hpc_fl.data.source import BatchSource, has_coded_labels, has_flat_targets, has_soft_labels
 from hpc_fl.data.stores.streams import StreamSource
-from hpc_fl.engine.assemble.data.data_privacy import is_private
-from hpc_fl.engine.assemble.data.parties import Parties, text_size, tokens_per_byte
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.data.stores import Stores
+from hpc_fl.engine.parties.parties import Parties, text_size, tokens_per_byte
+from hpc_fl.engine.parties.stores import Stores
+from hpc_fl.engine.plan.data.data_privacy import is_private
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import can_compare
 

@@ -12,9 +12,9 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import layout
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError, MissingDataError
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort

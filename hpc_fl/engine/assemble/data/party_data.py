@@ -37,17 +37,10 @@ from hpc_fl.data.source import Int64Array, has_soft_labels
 from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
 from hpc_fl.data.stores.on_demand import OnDemandStore
 from hpc_fl.engine.addons.data_hooks import data_hooks
-from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
-from hpc_fl.engine.assemble.data.everyone import opens_all_parties, with_all_named, with_all_of_partition
-from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.data.named_checks import (
-    SEED_THE_SPLIT,
-    check_overlap,
-    order_notices,
-    splits_differ,
-)
-from hpc_fl.engine.assemble.data.parties import (
+from hpc_fl.engine.assemble.parts import empty_batch, read_data
+from hpc_fl.engine.parties.everyone import opens_all_parties, with_all_named, with_all_of_partition
+from hpc_fl.engine.parties.parties import (
     Parties,
     held_out_file_warnings,
     make_partition,
@@ -55,13 +48,20 @@ from hpc_fl.engine.assemble.data.parties import (
     text_size,
     tokens_per_byte,
 )
-from hpc_fl.engine.assemble.data.placing import place_parties
-from hpc_fl.engine.assemble.data.refusals import LOSSES_OF_NUMBERS
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.data.site_division import pooling_warnings, with_sites_as_parties
-from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
-from hpc_fl.engine.assemble.parts import empty_batch, read_data
+from hpc_fl.engine.parties.stores import Stores, is_seldom_needed
 from hpc_fl.engine.plan.components import Components, make_components
+from hpc_fl.engine.plan.data.data_privacy import is_private, privacy_claim, unbounded_steps
+from hpc_fl.engine.plan.data.in_memory import require_splittable_batches
+from hpc_fl.engine.plan.data.named_checks import (
+    SEED_THE_SPLIT,
+    check_overlap,
+    order_notices,
+    splits_differ,
+)
+from hpc_fl.engine.plan.data.placing import place_parties
+from hpc_fl.engine.plan.data.refusals import LOSSES_OF_NUMBERS
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.data.site_division import pooling_warnings, with_sites_as_parties
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.exchange.robust.attack import mislabelled

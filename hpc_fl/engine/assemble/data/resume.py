@@ -25,7 +25,7 @@ from hpc_fl.config.accept import (
 )
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
-from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES, ResumeInfo, flags_of_format
+from hpc_fl.engine.plan.data.resume_info import FROZEN_WRITES, ResumeInfo, flags_of_format
 from hpc_fl.engine.rundir import RunDir
 
 _REFUSED_SINCE: Final = {

@@ -45,11 +45,22 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.data.precision import in_float64
 from hpc_fl.data.source import Source, has_soft_labels
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.data.data_privacy import guards_model
-from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.engine.plan.components import component, make_strategy, personal_patterns
+from hpc_fl.engine.plan.data.data_privacy import guards_model
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.models.graphs import has_node_masks
+from hpc_fl.engine.trials.forward import (
+    TrialResult,
+    copies_inputs,
+    give_copies_of_inputs,
+    trial_forward,
+    without_trial,
+)
+from hpc_fl.engine.trials.heads import unreached_heads, with_head_outputs
+from hpc_fl.engine.trials.private import TrialFindings, private_trials, unguarded_trials
+from hpc_fl.engine.trials.probabilities import class_dims, with_probabilities
+from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.errors import ConfigError, ModelError, TransportError, few
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.cnn import FastCnn
@@ -65,25 +76,14 @@ from hpc_fl.models.deferred import (
 )
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels, fetch_hub_kernels
-from hpc_fl.models.trials import undo
-from hpc_fl.models.trials.first_call import FIRST_CALL_ADVICE
-from hpc_fl.models.trials.forward import (
-    TrialResult,
-    copies_inputs,
-    give_copies_of_inputs,
-    trial_forward,
-    without_trial,
-)
-from hpc_fl.models.trials.preserve import ModuleState
-from hpc_fl.models.trials.set_up import call_in_both_modes, make_set_up, rewritten_for_each_mode
+from hpc_fl.models.state import undo
+from hpc_fl.models.state.first_call import FIRST_CALL_ADVICE
+from hpc_fl.models.state.preserve import ModuleState
+from hpc_fl.models.state.set_up import call_in_both_modes, make_set_up, rewritten_for_each_mode
 from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
-from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
-from hpc_fl.training.objectives.heads import unreached_heads, with_head_outputs
 from hpc_fl.training.objectives.losses import Loss, one_output_each
-from hpc_fl.training.objectives.probabilities import class_dims, with_probabilities
-from hpc_fl.training.objectives.probe import find_call
 from hpc_fl.training.seeding import Stream
 
 CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {

@@ -22,13 +22,13 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.run_warnings import recorded
-from hpc_fl.engine.assemble.data.data_privacy import is_private
-from hpc_fl.engine.assemble.data.resume_info import FROZEN_WRITES
-from hpc_fl.engine.assemble.models.attributes import parties_share_module
-from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.splits.interface import Stages
-from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
+from hpc_fl.engine.plan.data.data_privacy import is_private
+from hpc_fl.engine.plan.data.resume_info import FROZEN_WRITES
+from hpc_fl.engine.plan.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
+from hpc_fl.engine.trials.attributes import parties_share_module
+from hpc_fl.engine.trials.changing_frozen import make_frozen_watch
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
 from hpc_fl.privacy.dp_sgd import PrivateExecutor

@@ -8,7 +8,7 @@ from typing import Final
 
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.rounds.monitor import OWN, SIGNS
 from hpc_fl.training.evaluation.own_models import OwnTest
 

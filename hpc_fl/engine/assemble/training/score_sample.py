@@ -14,8 +14,8 @@ from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.config.modes import Mode
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.training.own_models import is_personalised
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.sampling import FullScoreCost, ScoreSample
 

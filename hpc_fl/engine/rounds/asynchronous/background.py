@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from hpc_fl.core.state import State
-from hpc_fl.models.trials.object_state import Place
+from hpc_fl.models.state.object_state import Place
 from hpc_fl.training.executor import Executor, LocalBuffers, StepHook, Trained
 from hpc_fl.training.executors.loop import LoopExecutor
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.engine import assemble
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.session import Session
 
 RANKS = 2
@@ -70,7 +70,7 @@ def test_a_rank_has_the_buffers_that_the_plan_names(tmp_path: Path, changes: dic
     # Between rounds there are no gradients but those in a flat buffer, and no optimisers but those kept.
     of_training = 1 if chosen.keeps_optimizer else 3
     each = PARTIES // RANKS
-    needs = assemble.MemoryPlan(chosen).buffers.needs()
+    needs = MemoryPlan(chosen).buffers.needs()
     planned = sum(need.rank + each * need.party for need in needs) - of_training
     assert found == pytest.approx(planned, abs=0.2)
 
@@ -85,7 +85,7 @@ def test_the_plan_command_prints_the_buffer_table() -> None:
 def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:
     def between_steps(**exchange: Any) -> float:
         chosen = config(parties=PARTIES, strategy="scaffold", exchange=exchange)
-        return assemble.MemoryPlan(chosen).buffers.footprint().between
+        return MemoryPlan(chosen).buffers.footprint().between
 
     assert between_steps(transforms=[{"name": "clip", "norm": 1.0}]) == between_steps() + 2 * PARTIES
 
@@ -93,7 +93,7 @@ def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:
 def test_the_plan_counts_the_temporaries_of_a_local_functions_unfused_adam() -> None:
     def step_copies(local: str | None, **options: Any) -> float:
         chosen = config(parties=2, training={"steps": 2, "optimizer": {"name": "AdamW", **options}})
-        on_gpu = replace(assemble.MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
+        on_gpu = replace(MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
         training = chosen.training.model_copy(update={"local": local})
         return replace(on_gpu, config=chosen.model_copy(update={"training": training})).footprint().step
 
@@ -103,7 +103,7 @@ def test_the_plan_counts_the_temporaries_of_a_local_functions_unfused_adam() -> 
 
 def test_a_gpus_rank_counts_only_the_host_copies_that_it_makes() -> None:
     chosen = config(parties=2, rounds=2, strategy="diloco", training={"optimizer": "AdamW"})
-    on_gpu = replace(assemble.MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
+    on_gpu = replace(MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
     assert on_gpu.footprint().on_host == 2
     training = chosen.training.model_copy(update={"local": "module:function"})
     with_function = replace(on_gpu, config=chosen.model_copy(update={"training": training}))

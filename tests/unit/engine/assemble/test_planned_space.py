@@ -11,8 +11,8 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.engine.assemble import MemoryPlan
-from hpc_fl.engine.assemble.models.disk import disk_space
+from hpc_fl.engine.advice.disk import disk_space
+from hpc_fl.engine.advice.memory import MemoryPlan
 
 WIDTH = 300
 

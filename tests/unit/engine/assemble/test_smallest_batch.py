@@ -10,9 +10,9 @@ from laws.training_laws import QUIET
 from torch import nn
 
 import hpc_fl
+from hpc_fl.engine.trials.forward import trial_forward
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.models import resnet18
-from hpc_fl.models.trials.forward import trial_forward
 
 
 def normed() -> nn.Module:

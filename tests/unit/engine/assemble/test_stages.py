@@ -16,8 +16,8 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.advice.memory import MemoryPlan
 from hpc_fl.engine.advice.notices import run_notices
-from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.report import write_report
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
@@ -249,7 +249,7 @@ def test_a_check_of_the_own_loss_that_fails_ends_no_run(tmp_path, monkeypatch):
     def out_of_memory(*_):
         raise torch.OutOfMemoryError
 
-    monkeypatch.setattr("hpc_fl.engine.assemble.models.own_loss_check.mean_loss", out_of_memory)
+    monkeypatch.setattr("hpc_fl.training.pipeline.own_loss_check.mean_loss", out_of_memory)
     runs = [
         _trained(tmp_path / str(n), {"stages": n, "trace": True}, None, lambda: _OwnLoss(False))
         for n in (1, 2)

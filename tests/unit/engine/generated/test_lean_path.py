@@ -14,7 +14,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.engine.assemble.models import lean
+from hpc_fl.engine.plan.models import lean
 from hpc_fl.engine.rounds.deadline import RoundDeadline
 from hpc_fl.engine.session import Session
 

@@ -13,7 +13,7 @@ from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.slots import as_bytes
-from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.privacy.packages import can_compare
 

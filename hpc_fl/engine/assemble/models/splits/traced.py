@@ -18,12 +18,11 @@ from hpc_fl.core.forward import Arguments
 from hpc_fl.core.slots import input_dtype, running_statistics
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.models.devices import is_distributed
 from hpc_fl.engine.assemble.models.fit import allocation_failure, materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import flatten_whole, initial_values
-from hpc_fl.engine.assemble.models.splits.backward import pipeline_backward
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import options_with_partial_norms, require_same_rows
+from hpc_fl.engine.plan.models.devices import is_distributed
 from hpc_fl.errors import ConfigError, MicrobatchError, ModelError, TraceError
 from hpc_fl.parallel import Split, display
 from hpc_fl.parallel.options import PipelineOptions
@@ -42,6 +41,7 @@ from hpc_fl.parallel.traced.profile import measure_layers
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward
 from hpc_fl.training.objectives.objective import reads_batches
+from hpc_fl.training.pipeline.backward import pipeline_backward
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -1,0 +1,1 @@
+"""A run's parties, and the stores that serve their samples during the rounds."""

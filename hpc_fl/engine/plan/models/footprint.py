@@ -1,0 +1,580 @@
+"""Count the model-sized float32 buffers that a configuration needs in each phase of a round.
+
+Strategies and optimisers are asked for their state on a tiny model, so that users' own are covered too.
+Temporaries follow from the implementations; tests/gpu/test_memory_plan.py compares them with measured peaks.
+
+All counts are in copies, of 4 bytes for each trainable parameter. In the sums, a condition counts as 1 or 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from math import ceil, prod
+from typing import Final, NamedTuple
+
+import torch
+
+from hpc_fl.compression import Codec
+from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.config import Config
+from hpc_fl.config.exchange import CHANGING, DIRECTED
+from hpc_fl.config.section import Custom
+from hpc_fl.core.flat.segments import real_numel
+from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.assemble.parts import graph_period
+from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.collective import uses_feedback
+from hpc_fl.engine.plan.components import component
+from hpc_fl.engine.plan.gossip import choose_gossip
+from hpc_fl.engine.plan.models import lean
+from hpc_fl.errors import CodecError, TopologyError
+from hpc_fl.gossip import topology
+from hpc_fl.parallel.memory import Footprint
+from hpc_fl.privacy.per_sample import samples_at_once
+from hpc_fl.strategies import MODEL, Own
+from hpc_fl.training.fusion import is_fused_by_default
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.optimizer_state import state_elements_per_parameter
+
+BEST_ROUND_ROOM: Final = 4
+"""The copies of a best round that the host must be able to spare, to hold one in memory.
+
+One copy may be written while the next is held. The other half is left for state that grows meanwhile.
+"""
+_PROBE: Final = 8
+"""The number of parameters of the model on which a strategy's buffers are counted."""
+_MOST_NODES: Final = 512
+"""A graph of this size stands for larger ones, which take long to build and get the same gossip method."""
+
+_RESIDUALS: Final = "error-feedback residuals"
+_MIXER_STATE: Final[dict[str | None, int]] = {"lookahead": 4, "choco": 2, "squeeze": 1}
+"""Copies per party that a gossip method holds of each buffer that it mixes."""
+
+_COHORT_TEMPORARIES: Final = {"norm": (2, 1), "ornstein_uhlenbeck": (2, 1)}
+_AGGREGATOR_TEMPORARIES: Final = {
+    "median": (0, 4),
+    "trimmed_mean": (0, 4),
+    "multi_krum": (0, 2),
+    "krum": (0, 2),
+}
+"""Copies per rank and per update. Sorting returns the values and their int64 indices."""
+
+
+class Need(NamedTuple):
+    """A number of model-sized float32 buffers for each ``rank``, and for each ``party`` that a rank hosts."""
+
+    what: str
+    rank: float = 0
+    party: float = 0
+
+
+@dataclass(frozen=True)
+class RunBuffers:
+    """The buffers of one rank, in float32 copies of the trainable parameters.
+
+    Attributes:
+        config: The run's configuration.
+        built: The module, which may be deferred.
+        device: The rank's main device. Messages are in host memory, so they count only on the CPU.
+        hosted: The number of parties that the rank hosts.
+        ranks: The number of ranks that exchange updates.
+        algorithm: The decisions about the strategy and the compression.
+        own_hooks: Whether one of the user's callbacks on this rank sees local training.
+        through_host: Whether the transport copies a GPU's updates to host memory.
+    """
+
+    config: Config
+    built: BuiltModule
+    device: torch.device
+    hosted: int
+    ranks: int
+    algorithm: Algorithm
+    own_hooks: bool = False
+    through_host: bool = False
+
+    def needs(self) -> list[Need]:
+        """Return the buffers that exist during local training, without temporaries."""
+        state = self._optimizer_state
+        # An optimiser that is kept belongs to its party. Otherwise the rank has only one at a time.
+        state_per_rank_and_party = (0, state) if self._keeps_optimizer else (state, 0)
+        exchanged = self._gossip_needs() if self._gossip else self._global_model_needs()
+        return [
+            Need("working model and gradients", 2 + self._flat_gradient),
+            Need("local optimiser state", *state_per_rank_and_party),
+            Need("consensus model" if self._gossip else "global model", 1),
+            Need("personal parameters", 1 - self._shared, 1 - self._shared),
+            *(Need(what, rank * self._shared, party * self._shared) for what, rank, party in exchanged),
+        ]
+
+    def footprint(self) -> Footprint:
+        """Return the copies in each phase, from which the peak of any device follows."""
+        config = self.config
+        needs = self.needs()
+        per_rank = sum(need.rank for need in needs) - 2  # without the working model and its gradients
+        per_party = sum(need.party for need in needs)
+        # Only the parties that ever train get state of their own.
+        seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
+        resident = per_rank + seen * per_party + self._feature_state()
+        # Between two parties' training, an optimiser that is not kept has been freed.
+        idle = resident - (0 if self._keeps_optimizer else self._optimizer_state)
+        late = self._late_state
+        step, scratch = self._step_temporaries()
+        return Footprint(
+            training=resident - late + self._rollback() + self._per_sample_gradients(),
+            between=idle + max(1, self._rollback() + self._round_temporaries(), self._checkpoint()),
+            least=self._least(needs),
+            step=late + step,
+            scratch=scratch,
+            gathers=self._flat_gradient,
+            master_weights=True,
+            on_host=self.on_host(),
+            staged=self._staged(),
+        )
+
+    def on_host(self) -> float:
+        """Count the copies that a GPU's rank keeps in host memory, to roll its party's optimiser back."""
+        is_kept = self._keeps_optimizer and lean.is_alone_on_gpu(self.device, self.hosted)
+        return self._optimizer_state if is_kept and self.config.rounds > 1 else 0
+
+    def _staged(self) -> float:
+        """Count the pinned copies in host memory through which a GPU's rank exchanges dense updates."""
+        if self._on_cpu or self.ranks == 1 or not self.through_host:
+            return 0
+        exchange = self.config.exchange
+        if self._gossip:
+            return self._shared * self._gossip_buffers[0] if exchange.method == "dense" else 0
+        # Our own allreduce algorithms copy only a chunk at a time.
+        is_whole = exchange.carrier == "dense" and exchange.dense.algorithm in ("auto", "mpi")
+        return self._shared * len(self.algorithm.strategy.travels) if is_whole else 0
+
+    def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
+        """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
+        config = self.config
+        rank_copies = self._stored_parties * sum(need.party for need in self.needs())
+        # The module's file, and the global model's values that it lacks: see checkpoint.model_ranges.
+        in_float32 = sum(param.numel() for param in self._trained.values() if param.dtype == torch.float32)
+        shared = 2 - self._shared * in_float32 / self._elements
+        if config.strategy.spec.family == "ensemble":  # Its file has the parties' models instead.
+            shared = 2
+        if not self._gossip:
+            # Streaming also stores the updates in flight.
+            shared += self._shared * (self._server_state + config.streams)
+            rank_copies += self._shared * self._stored_residuals(nodes)
+        return round(4 * self._elements * shared), round(4 * self._elements * rank_copies)
+
+    def residual_bytes(self, nodes: int) -> int:
+        """Estimate the error-feedback residuals among :meth:`checkpoint_bytes`."""
+        of_party = sum(need.party for need in self.needs() if need.what == _RESIDUALS)
+        copies = self._stored_parties * of_party
+        if not self._gossip:
+            copies += self._shared * self._stored_residuals(nodes)
+        return round(4 * self._elements * copies)
+
+    def party_model_bytes(self) -> int:
+        """Estimate the parties' own models or personal layers, which the best round keeps."""
+        has_own_model = self._gossip or self.config.streams or self.config.strategy.name == "ditto"
+        copies = 1 if has_own_model else 1 - self._shared
+        return round(self._stored_parties * copies * self.copy_bytes)
+
+    @property
+    def copy_bytes(self) -> int:
+        """The bytes of one float32 copy of the trainable parameters."""
+        return 4 * self._elements
+
+    @property
+    def _has_feedback(self) -> bool:
+        return uses_feedback(self.config.exchange, self.algorithm.declared)
+
+    @property
+    def _stored_parties(self) -> int:
+        """The number of parties that have state by the end of the run."""
+        config = self.config
+        if self._gossip:
+            return config.parties
+        return min(config.parties, config.expected_updates * config.rounds)
+
+    def _stored_residuals(self, nodes: int) -> int:
+        """Count the residuals that belong to ranks or nodes, and not to parties."""
+        exchange = self.config.exchange
+        if exchange.carrier in ("dense", "halves", "allgather"):
+            return 0
+        strategy = self.algorithm.strategy
+        buffers = len(strategy.travels)
+        if not self._has_feedback:  # A paired buffer has a residual even so.
+            buffers = len(self.algorithm.paired) if self.ranks > 1 else 0
+        # A single node has one level.
+        senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
+        # A sharded reduction encodes the sums again. The residuals of all shards make up one more copy.
+        of_sums = exchange.carrier == "sharded" and self.ranks > 1
+        return buffers * (senders + of_sums)
+
+    def batched_copies(self) -> float:
+        """Count the copies for each party of a vmap group, besides the gradients of its backward pass."""
+        state = self._optimizer_state
+        temporaries = sum(self._step_temporaries())
+        return 2 + state + temporaries  # The two are the values, and the update or the flat gradient.
+
+    def _step_temporaries(self) -> tuple[float, float]:
+        """Count an optimiser step's temporary copies of all parameters, and those of the largest one."""
+        training = self.config.training
+        options = self.config.training.optimizer.options()
+        name = training.optimizer.name
+        # Only the built-in loop fuses by default. A local training function gets torch's default step.
+        if options.get("fused") or (training.local is None and is_fused_by_default(name, options)):
+            return 0, 0
+        decay = bool(options.get("weight_decay")) and name != "AdamW"
+        adaptive = name not in ("SGD", "ASGD", "Adafactor")
+        # On a GPU, torch's optimisers work on all tensors at once, and so do their temporaries.
+        if self._on_cpu or options.get("foreach") is False or training.rest is not None:
+            return 0, decay + 3 * adaptive
+        # Adam and Adagrad reuse the copy that weight decay makes.
+        copies = {"Adam": 1, "Adagrad": 2, "Adadelta": 2 + decay}
+        return copies.get(name, decay + adaptive), 0
+
+    def _least(self, needs: list[Need]) -> float:
+        """Count only the buffers that every run of this configuration allocates and writes."""
+        config = self.config
+        if not self.hosted or config.partition.name == "vertical" or config.training.solver is not None:
+            return 0
+        if (
+            config.rounds == 1
+            or config.streams
+            or config.exchange.warmup
+            or config.strategy.spec.family == "ensemble"
+        ):
+            return 1 + self._shared  # In these runs, most of the listed buffers may never be written.
+        everybody = self._active == self.hosted and config.cohort.name == "all"
+        parties = self.hosted if everybody or self._gossip else 1
+        copies = sum(need.rank + parties * need.party for need in needs)
+        return copies - 2 - self._late_state * self._flat_gradient  # The 2 are the model and its gradients.
+
+    def _global_model_needs(self) -> list[Need]:
+        config = self.config
+        exchange = self.config.exchange
+        strategy = self.algorithm.strategy
+        sums = len(strategy.travels)  # The number of buffers that are sent.
+        feedback = 0 if exchange.carrier in ("dense", "halves") or not self._has_feedback else sums
+        per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
+        own_model = config.streams or bool(exchange.own_elements)
+        # Copies per rank and per party. Under allgather each party has a residual. A reduction keeps two for
+        # the rank, and only one on the lean path.
+        residuals = (per_party, per_party) if exchange.carrier == "allgather" else (2 * feedback, 0)
+        if self._is_lean and exchange.carrier in ("sharded", "sparse"):
+            residuals = (feedback, 0)
+        return [
+            Need("server state", self._server_state),
+            Need("strategy state", party=config.strategy.spec.keeps + own_model),
+            Need("exchange buffers", 0 if self._is_lean else sums),
+            Need("tensors that bypass the codec", sums * self._exact),
+            Need(_RESIDUALS, *residuals),
+        ]
+
+    def _gossip_needs(self) -> list[Need]:
+        mixed, state = self._gossip_buffers
+        # The model's mixer may use another method than those of the strategy's other buffers.
+        of_model = _MIXER_STATE.get(self._method, 0)
+        of_others = _MIXER_STATE.get(self.config.exchange.method, 0)
+        per_party = (of_model + of_others * (mixed - 1)) * self._links
+        # A hierarchical topology mixes one model for the whole group, and not one for each party.
+        per_rank_and_party = (per_party, 0) if self._grouped else (0, per_party)
+        return [
+            Need("party models and mixed buffers", party=mixed),
+            Need("strategy state", party=state),
+            Need("estimate of the mean model", self._mean_estimate()),
+            Need("compressed gossip state", *per_rank_and_party),
+        ]
+
+    def _mean_estimate(self) -> float:
+        """Count this rank's term of gossip's mean model, and the estimate unless that is on the host."""
+        if not self.config.estimates_mean or self.ranks == 1:
+            return 0
+        if self._has_several_gpus or (not self._on_cpu and why_no_cupy()):
+            return 1
+        return 3 + 2 / self.ranks
+
+    def _feature_state(self) -> float:
+        """Count further buffers that last from round to round, whose number or use is not certain."""
+        config = self.config
+        exchange = self.config.exchange
+        copies = 0.0
+        if self._gossip:
+            encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
+            mixed = self._gossip_buffers[0]
+            copies += encodes * (mixed - (self._method == "lookahead")) * self._links
+            copies += mixed * self.hosted * self.algorithm.decentralised.overlap
+            copies += self._grouped  # The mean of the group.
+        elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
+            # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
+            copies += self._shard_buffers() / self.ranks
+
+        if self.algorithm.starts_ahead and self._is_lean:
+            copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
+        elif self.algorithm.starts_ahead:
+            # Without running statistics or personal parameters, the start fits into the idle residual buffer,
+            # unless that lacks a part: the own shard of a split model, or the other slices of a node.
+            names = (name for name, _ in self.built.module.named_buffers())
+            is_partial = exchange.levels == 2 or (config.parallel.splits and exchange.carrier == "sharded")
+            copies += is_partial or self._shared < 1 or any(name.endswith("running_mean") for name in names)
+
+        if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
+            copies += min(3, config.parties)  # The global models that parties have started from.
+        if exchange.overlap:
+            copies += 2 * self._active  # The updates that are being sent, and those of the next round.
+        if max(config.sends_apart.values()) > 1:
+            copies += 1 + self.hosted  # Each party continues from its own model.
+        if self._secure_sparse:
+            copies += self.hosted  # Residuals are kept per party.
+        if config.cohort.name in ("lazy", "ornstein_uhlenbeck"):
+            copies += 1 + self.hosted
+        if config.strategy.options().get("option") == 1:  # SCAFFOLD with a full gradient for each party.
+            copies += self._active
+        if config.training.prune is not None:
+            # The uint8 mask, and the initial values to which the lottery rewinds.
+            copies += 0.25 + (config.training.prune.name == "lottery")
+        return copies
+
+    def _shard_buffers(self) -> int:
+        """Count the buffers of the own shard's size that a sharded reduction keeps between rounds."""
+        exchange = self.config.exchange
+        if self._on_cpu:
+            return 1
+        if self._is_lean and exchange.carrier == "sharded" and not self._has_feedback:
+            return 0  # Without a residual, a GPU frees the sums after the exchange.
+        return 2
+
+    def _rollback(self) -> float:
+        """Count the earlier party state that is kept until the round's updates have been accepted."""
+        config = self.config
+        if config.rounds == 1 or config.strategy.spec.family == "ensemble":
+            return 0
+        # The kept optimiser state, and the personal parameters, which are 1 - shared of the model.
+        optimizer = self._optimizer_state * self._keeps_optimizer + 1 - self._shared
+        if config.training.executor != "vmap":  # That executor itself holds the earlier state.
+            optimizer -= self.on_host()
+        if self._gossip:  # Each party is accepted as soon as it has trained.
+            hooked = config.strategy.spec.corrects or config.strategy.spec.adds_local_momentum
+            return optimizer + self._gossip_buffers[1] * hooked
+        return self._active * (optimizer + config.strategy.spec.keeps)
+
+    def _per_sample_gradients(self) -> float:
+        """Count the gradients that DP-SGD computes together, and their clipped sum."""
+        training = self.config.training
+        together = samples_at_once(self._elements)
+        return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
+
+    def _round_temporaries(self) -> float:
+        """Count the most copies that the strategy, pruning or the exchange needs for a moment in a round."""
+        config = self.config
+        exchange = self.config.exchange
+        # The strategy and the cohort rule each give their copies per rank and per active party.
+        pairs = config.strategy.spec.temporaries, _COHORT_TEMPORARIES.get(config.cohort.name, (0, 0))
+        local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
+        prune = config.training.prune
+        pruning = 4 if prune is not None and prune.name != "structured" else 0
+        if self._gossip and exchange.gossip.radius is not None:
+            return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
+        if self._gossip:
+            return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
+
+        updates = config.expected_updates
+        exchanging = 0.0
+        if self._secure_sparse:
+            exchanging = self._active  # New residuals wait until the sum has succeeded.
+        elif exchange.own_elements:
+            exchanging = 3.25 * updates  # The decoded updates, their masks, and the weighted products.
+        elif exchange.aggregator.name != "mean":
+            per_rank, per_update = _AGGREGATOR_TEMPORARIES.get(exchange.aggregator.name, (5, 1))
+            exchanging = per_rank + updates * per_update
+        if exchange.carrier == "allgather" and self._on_cpu:
+            exchanging = self._payload * updates + max(exchanging, self._payload * self._active)
+        if exchange.noise is not None and exchange.noise.where != "local":
+            exchanging += 3  # The int64 sum, and its noisy float32 result.
+        # The reported and the applied row of each party are held until its state has been reconciled.
+        tracked = 2 * self._active * self._shared * len(self.algorithm.tracked)
+        return max(local, pruning, exchanging) + tracked
+
+    def _checkpoint(self) -> float:
+        """Count what a checkpoint computes on the host: the consensus model, and CHOCO's stored state."""
+        if not self._gossip or self.config.exchange.method != "choco" or not self._on_cpu:
+            return 0
+        if self._method == "lookahead":  # It hands over its state without a copy.
+            return 1
+        state = self._gossip_needs()[-1]  # The state of compressed gossip.
+        return 1 + state.rank + self.hosted * state.party
+
+    @property
+    def _keeps_optimizer(self) -> bool:
+        """Whether the run keeps optimiser state. A local training function makes its own optimiser."""
+        return self.config.keeps_optimizer and self.config.training.local is None
+
+    @property
+    def _late_state(self) -> float:
+        """The optimiser state that no backward pass sees, because each optimiser takes a single step."""
+        training = self.config.training
+        single = training.steps == 1 and not self._keeps_optimizer
+        return self._optimizer_state if single and training.optimizer.name != "Adagrad" else 0
+
+    @property
+    def _flat_gradient(self) -> bool:
+        """Whether the gradients are moved into a flat buffer before each optimiser step."""
+        spec = self.config.strategy.spec
+        return (
+            self.config.training.clip_norm is not None
+            or any(
+                (spec.corrects, spec.gradient_only, spec.adds_local_momentum, spec.family == "distillation")
+            )
+            or any(param.dtype != torch.float32 for param in self._trained.values())
+        )
+
+    @cached_property
+    def _server_state(self) -> int:
+        return _copies(self.algorithm.strategy.init(_PROBE, torch.device("cpu")).values())
+
+    @cached_property
+    def _is_lean(self) -> bool:
+        return lean.is_lean(
+            self.config, self.device, self._elements, self.hosted, self.ranks, own_hooks=self.own_hooks
+        )
+
+    @property
+    def _gossip(self) -> bool:
+        return self.config.exchange.topology is not None
+
+    @property
+    def _secure_sparse(self) -> bool:
+        return self.config.exchange.secure is not None and self.config.exchange.compresses
+
+    @property
+    def _grouped(self) -> bool:
+        return getattr(self.config.exchange.topology, "name", None) == "hierarchical"
+
+    @property
+    def _on_cpu(self) -> bool:
+        return self.device.type == "cpu"
+
+    @property
+    def _has_several_gpus(self) -> bool:
+        parallel = self.config.parallel
+        return not self._on_cpu and (parallel.total > parallel.party_ranks or parallel.shards > 1)
+
+    @property
+    def _active(self) -> int:
+        """The number of hosted parties that train in a typical round."""
+        config = self.config
+        if config.keeps_pace != "synchronous":
+            return min(1, self.hosted)
+        if config.cohort.name in _COHORT_TEMPORARIES:  # All candidates train before some are chosen.
+            candidates: int = config.cohort.options().get("candidates") or config.parties
+            return ceil(self.hosted * candidates / config.parties)
+        return ceil(self.hosted * config.expected_updates / config.parties)
+
+    @cached_property
+    def _trained(self) -> dict[str, torch.Tensor]:
+        return {name: param for name, param in self.built.module.named_parameters() if param.requires_grad}
+
+    @cached_property
+    def _elements(self) -> int:
+        return max(1, sum(map(real_numel, self._trained.values())))
+
+    @cached_property
+    def _shared(self) -> float:
+        """The fraction of the trainable parameters that parties exchange."""
+        return sum(map(prod, self.built.shared_shapes)) / self._elements
+
+    @cached_property
+    def _exact(self) -> float:
+        """The fraction of the shared parameters that bypass the codec."""
+        exact = sum(real_numel(self._trained[name]) for name in self.algorithm.exact)
+        return exact / max(1, sum(map(prod, self.built.shared_shapes)))
+
+    @cached_property
+    def _optimizer_state(self) -> float:
+        training = self.config.training
+        hidden = sum(self._trained[name].numel() for name in self.built.matrices) / self._elements
+        shares = [(training.optimizer, 1.0)]
+        if training.rest is not None:
+            shares = [(training.optimizer, hidden), (training.rest, 1 - hidden)]
+        cycles = training.schedule and training.schedule.cycles_momentum and not self.config.forbids_momentum
+        total = 0.0
+        for section, share in shares:
+            # Any momentum that a schedule sets gives these two optimisers a buffer.
+            momentum = {"momentum": 0.9} if cycles and section.name in ("SGD", "RMSprop") else {}
+            total += share * _state_per_parameter(OptimizerSpec(section.name, section.options() | momentum))
+        return total
+
+    @cached_property
+    def _gossip_buffers(self) -> tuple[int, int]:
+        """The numbers of buffers that a party mixes, and that it keeps to itself."""
+        strategy = self.algorithm.decentralised
+        lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
+        party = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
+        strategy.init(party)
+        return _copies(party.mixed.values()), _copies(party.kept.values())
+
+    @cached_property
+    def _method(self) -> str | None:
+        """The gossip method of the models."""
+        if self._codec is None or self.config.exchange.method != "choco":
+            return self.config.exchange.method
+        n = sum(map(prod, self.built.shared_shapes))
+        _, choice = choose_gossip(self.config, self.algorithm.decentralised, self._codec, n, self._schedule)
+        return choice.models.method
+
+    @cached_property
+    def _links(self) -> int:
+        """The number of times that a mixer holds its public copies: once for each round of the period."""
+        config = self.config
+        section = self.config.exchange.topology
+        if section is None or config.exchange.method not in ("choco", "lookahead"):
+            return 1
+        if config.parties > _MOST_NODES and (section.name in CHANGING or isinstance(section, Custom)):
+            with suppress(TopologyError):  # Building the run reports this with the configuration key.
+                return graph_period(config) or 1
+        return self._schedule.period or 1
+
+    @cached_property
+    def _schedule(self) -> topology.Schedule:
+        """The run's kind of graph if it changes or is directed. A ring stands for the other kinds."""
+        section = self.config.exchange.topology
+        if section is not None and section.name in (*CHANGING, *DIRECTED):
+            with suppress(TopologyError):  # Building the run reports this with the configuration key.
+                make = component(section, "exchange.topology", topology, seed=self.config.seed)
+                return topology.Schedule(make(min(self.config.parties, _MOST_NODES)))
+        return topology.Schedule(topology.ring(3))
+
+    @cached_property
+    def _codec(self) -> Codec | None:
+        """The built-in codec, or None for a user's own and for one that does not fit the model."""
+        section = self.algorithm.codec
+        shapes = self.built.shared_shapes
+        if section.name not in CODECS:
+            return None
+        lengths = tuple(map(prod, shapes))
+        try:
+            codec: Codec = section.make(CODECS, lengths, seed=0, shapes=shapes)
+            codec.nbytes(sum(lengths))
+        except CodecError:  # Building the exchange reports this with the configuration key.
+            return None
+        return codec
+
+    @cached_property
+    def _payload(self) -> float:
+        """The size of one payload, or 0 if the configuration does not determine it."""
+        if self._codec is None or not self._codec.has_known_size:
+            return 0
+        return self._codec.nbytes(sum(map(prod, self.built.shared_shapes))) / (4 * self._elements)
+
+
+def _state_per_parameter(optimizer: OptimizerSpec) -> int:
+    if optimizer.name == "SparseAdam":  # It rejects the dense gradient of a trial step.
+        return 2
+    return 0 if optimizer.searches else state_elements_per_parameter(optimizer)
+
+
+def _copies(tensors: Iterable[torch.Tensor]) -> int:
+    """Count the model-sized copies in the probe's tensors. Those of other sizes, such as scalars, count 0."""
+    return sum(tensor.numel() // _PROBE for tensor in tensors if tensor.numel() % _PROBE == 0)

@@ -1,0 +1,1 @@
+"""Decides how a party trains: its loss, its functions and its noise."""

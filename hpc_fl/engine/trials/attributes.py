@@ -1,0 +1,223 @@
+"""Decides what each party keeps of the attributes that its steps set in the model."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+import numpy as np
+import torch
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.accept import SHARED_ATTRIBUTES, how_to_accept
+from hpc_fl.config.modes import Mode
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.run_warnings import recorded
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.source import Int64Array
+from hpc_fl.data.stores.parties import PartyStore, Request
+from hpc_fl.engine.assemble.placed_model import PlacedModel
+from hpc_fl.engine.plan.data.data_privacy import is_private
+from hpc_fl.engine.trials.attribute_writes import AttributeTrial
+from hpc_fl.errors import few
+from hpc_fl.models.compiled import eager_trial
+from hpc_fl.models.state.object_state import ObjectState, Place
+from hpc_fl.models.state.set_up import are_close
+from hpc_fl.models.state.undo import trial
+from hpc_fl.training.party_attributes import (
+    AttributeRules,
+    is_attachment,
+    state_names,
+    tensor_places,
+    without_matches,
+)
+
+_TRIAL_SAMPLES: Final = 4
+
+
+class FoundState(NamedTuple):
+    """The model's attributes that a trial call has set.
+
+    Attributes:
+        names: The attributes that each party must keep, which tie it to its rank and end an amplification.
+        places: See ``set_by_forward`` of :class:`AttributeRules`.
+        recomputed: See :class:`AttributeRules`.
+        per_call: See :class:`AttributeRules`.
+    """
+
+    names: tuple[str, ...] = ()
+    places: frozenset[Place] = frozenset()
+    recomputed: frozenset[Place] = frozenset()
+    per_call: frozenset[Place] = frozenset()
+
+
+def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transport) -> bool:
+    """Return whether some rank trains several parties."""
+    return len(sizes) > transport.size or len(store.party_ids) > 1
+
+
+def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_privacy: bool) -> FoundState:
+    """Call the model in a trial, if it sets attributes or if the accountant must know whether it does.
+
+    Raises:
+        ModelError: With ``state_costs_privacy``, if the model carries a tensor from call to call.
+    """
+    config = placed.config
+    model = placed.flat
+    resets = _private_resets(config) if state_costs_privacy else config.training.reset_attributes
+    is_needed = placed.built.sets_attributes and config.mode is not Mode.VERTICAL
+    if state_costs_privacy:
+        is_needed = config.training.local is None and SHARED_ATTRIBUTES not in accepted
+    if not is_needed or _is_traced(placed) or not placed.parties.store.counts.any():
+        return FoundState()
+
+    # Each of two batches finds what a step on the other has left.
+    batches = _two_batches(placed.parties.store)
+    advice = _private_advice(config)
+    carried: set[Place] = set()
+    for first, second in (batches, batches[::-1]):
+        with trial(model.module):
+            model.module.train()
+            start = ObjectState(model.module, light=True)
+            batch = first.to(model.input_device).map(torch.clone)
+            with suppress(Exception), torch.enable_grad(), eager_trial():
+                model.run(batch.inputs, batch.targets)
+            changes = without_matches(start.changes(), resets)
+            if not state_costs_privacy:
+                attaches = any(is_attachment(place, change.value) for place, change in changes.items())
+                # A stored run that asks for moving parties has been allowed to move them.
+                moves = placed.before.resets_tensors and config.comm.move_parties
+                found = FoundState(
+                    () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
+                )
+                if len(placed.parties.sizes) == 1:
+                    return found
+                return _with_stored_tensors(found, AttributeTrial(model, start, first, (), advice))
+            if changes:
+                carried |= AttributeTrial(model, start, second, resets, advice).carried(keeps_plain=True)
+    return FoundState(tuple(sorted(map(str, carried))))
+
+
+def attribute_rules(
+    placed: PlacedModel,
+    transport: Transport,
+    accepted: Collection[str],
+    found: FoundState,
+    *,
+    visits: int,
+    moves: bool,
+    is_stateless: bool,
+    has_callbacks: bool,
+) -> AttributeRules | None:
+    """Return the rules for the parties' attributes, or None for a pipeline, whose trace sets no attribute.
+
+    Args:
+        placed: The model and its parties.
+        transport: The ranks that train.
+        accepted: The cases that the run does not refuse.
+        found: The result of :func:`find_state`.
+        visits: The expected number of times that some party trains in the whole run.
+        moves: Whether a party may train on another rank in each round.
+        is_stateless: Whether the accountant assumes that parties carry no state.
+        has_callbacks: Whether the user has given this rank a callback.
+    """
+    config = placed.config
+    store = placed.parties.store
+    resets = config.training.reset_attributes
+    has_function = config.training.local is not None
+    if _is_traced(placed) and not has_function:
+        return None
+    is_stateless &= not has_function  # The accountant takes every local function to have state.
+    is_stored = placed.before.resets_tensors
+    shares_module = parties_share_module(placed.parties.sizes, store, transport)
+    separates = (shares_module or is_stateless) and SHARED_ATTRIBUTES not in accepted
+    is_checked = separates and is_private(config) and not has_function
+    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+
+    keeps: Literal["all", "plain", "nothing"] = "all"
+    if moves or is_stateless or (is_stored and has_function):
+        keeps = "nothing"
+    elif is_checked or (is_stored and separates):
+        keeps = "plain"
+
+    def check(model: FlatModel, start: ObjectState) -> set[Place]:
+        if (batch := store.example(_TRIAL_SAMPLES)) is None:
+            return set()
+        calls = AttributeTrial(model, start, batch, _private_resets(config), _private_advice(config))
+        calls.require_no_growth()
+        return calls.carried(keeps_plain=keeps == "plain")
+
+    return AttributeRules(
+        keeps=keeps,
+        resets=resets,
+        set_by_forward=found.places,
+        recomputed=found.recomputed,
+        # The calls in a user's function may build on each other, and the whole function is undone.
+        per_call=found.per_call if config.evaluate.function is None else frozenset(),
+        has_one_party=len(placed.parties.sizes) == 1,
+        copies=max(1, min(len(store.party_ids), visits // transport.size)),
+        local_ranks=transport.local_size,
+        has_callbacks=has_callbacks,
+        has_function=has_function,
+        may_stay=moves and not (config.comm.move_parties or is_stored),
+        refusal_advice=advice if separates else None,
+        check=check if is_checked else None,
+    )
+
+
+def _with_stored_tensors(found: FoundState, calls: AttributeTrial) -> FoundState:
+    """Add the tensors that a call has left, and warn if an evaluation cannot compute them again."""
+    changes = calls.changes()
+    tensors = frozenset(tensor_places({place: change.value for place, change in changes.items()}))
+    if not tensors:
+        return found
+    expected = calls.outputs_with(changes)
+    without_tensors = calls.outputs_with(changes.keys() - tensors)
+    if are_close(expected, without_tensors):
+        with trial(calls.model.module, weights=False):
+            calls.call()
+            overwritten = calls.start.differing(changes, calls.changes())
+        return found._replace(recomputed=tensors, per_call=tensors - overwritten)
+
+    as_built = calls.outputs_with(())
+    # The second of each pair of outputs is that of evaluation mode.
+    if not any(are_close(expected[1], outputs[1]) for outputs in (without_tensors, as_built)):
+        names = state_names({place: changes[place] for place in tensors})
+        text = (
+            f"the model reads {few(names)} in evaluation mode, but the scores and result.model have the "
+            "initial value, and no party's. To give them the parties' mean, use register_buffer and the "
+            "rule mean in training.buffers."
+        )
+        warnings.warn(recorded(text), stacklevel=2)
+    return found._replace(per_call=frozenset(changes))
+
+
+def _private_resets(config: Config) -> tuple[str, ...]:
+    """Return the resets that protect privacy. Under DP-SGD, a sample must not reach even the next step."""
+    return config.training.reset_attributes if config.training.dp is None else ()
+
+
+def _private_advice(config: Config) -> str:
+    advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
+    if config.training.dp is None:
+        return f"If it may start again in each round, name it in training.reset_attributes. {advice}"
+    return advice
+
+
+def _is_traced(placed: PlacedModel) -> bool:
+    return placed.config.parallel.splits and placed.config.parallel.trace is not False
+
+
+def _two_batches(store: PartyStore) -> list[Batch]:
+    """Return batches of different samples, and of different parties if the store has several."""
+    if store.sequential:
+        return [batch for size in (2, _TRIAL_SAMPLES) if (batch := store.example(size)) is not None]
+    parties = [party for party in store.party_ids if store.samples(party)]
+    requests = [
+        Request(party, np.arange(min(size, store.samples(party))), 0)
+        for party, size in ((parties[0], 2), (parties[-1], _TRIAL_SAMPLES))
+    ]
+    return list(store.batches(requests))

@@ -1,4 +1,0 @@
-"""Trial passes: the calls of a model that train nothing, and the records by which they are undone.
-
-A pass belongs inside :func:`hpc_fl.models.trials.undo.trial`.
-"""

@@ -1,0 +1,1 @@
+"""A party's local step through a traced pipeline."""
