@@ -13,13 +13,13 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.core.telemetry.events import CheckpointWritten, Recorder
+from hpc_fl.engine.advice.notices import CheckpointWatch
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.metrics import RoundRecords
-from hpc_fl.engine.notices import CheckpointWatch
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds.monitor import Monitor

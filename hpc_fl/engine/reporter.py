@@ -4,10 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpc_fl.core.telemetry.events import Notice, Recorder, RoundFinished
-from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.callbacks.base import Callback
-from hpc_fl.engine.metrics import Measurement, RoundRecords
-from hpc_fl.engine.notices import (
+from hpc_fl.engine.advice.notices import (
     EvaluationWatch,
     MixingWatch,
     ReplicationWatch,
@@ -15,6 +12,9 @@ from hpc_fl.engine.notices import (
     logit_warnings,
     round_notices,
 )
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.metrics import Measurement, RoundRecords
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.rounds import FinishedRound
 from hpc_fl.training.evaluation.evaluate import Scores

@@ -9,7 +9,7 @@ import numpy as np
 from hpc_fl.config import Config
 from hpc_fl.data import place
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.parts import make_cohort
+from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.division import divide, round_costs
 

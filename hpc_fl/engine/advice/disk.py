@@ -5,10 +5,10 @@ from typing import NamedTuple
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.slots import named_tensors
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.plan.models.footprint import RunBuffers
 from hpc_fl.engine.saving.frozen_weights import LEAST_FROZEN_SHARE
 from hpc_fl.engine.saving.pretrained import has_adapters
+from hpc_fl.engine.trials.module import BuiltModule
 
 
 class DiskSpace(NamedTuple):

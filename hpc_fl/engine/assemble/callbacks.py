@@ -24,8 +24,8 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.online import Online
+from hpc_fl.engine.assemble.data.reading import empty_batch
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
-from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise

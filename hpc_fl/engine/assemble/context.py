@@ -36,12 +36,11 @@ from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.reading import read_data
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
-from hpc_fl.engine.assemble.parts import make_cohort, make_schedule, read_data
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
 from hpc_fl.engine.assemble.privacy import as_trial, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
@@ -55,6 +54,7 @@ from hpc_fl.engine.assemble.training.work import (
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
+from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.engine.plan.components import has_parameter, make_components
 from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.plan.data.moving import TrainingPlacement, place_training
@@ -64,11 +64,13 @@ from hpc_fl.engine.plan.data.site_division import require_no_other_division, wit
 from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.engine.plan.stable_rate import with_stable_rate
+from hpc_fl.engine.plan.topology import make_schedule
 from hpc_fl.engine.plan.training.ambiguity import require_one_reading
 from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.plan.training.function import evaluation_function, local_function, why_no_epsilon
 from hpc_fl.engine.plan.training.group_memory import with_group_size
 from hpc_fl.engine.trials.attributes import attribute_rules, find_state
+from hpc_fl.engine.trials.module import BuiltModule, takes_float64
 from hpc_fl.engine.trials.separable_loss import require_separable_loss
 from hpc_fl.engine.trials.users_loss import with_users_loss
 from hpc_fl.errors import ConfigError, DataError
@@ -404,14 +406,24 @@ def _with_training(
     # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
     state_costs_privacy = secret is not None and secret.rate is None
     with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
-        found = find_state(placed, accepted, state_costs_privacy=state_costs_privacy)
+        found = find_state(
+            placed.config,
+            placed.built,
+            flat,
+            parties,
+            placed.before,
+            accepted,
+            state_costs_privacy=state_costs_privacy,
+        )
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
     may_have_state = bool(found.names) or SHARED_ATTRIBUTES in config.accept
     training_placement, store = place_training(
         config, algorithm.strategy, parties, flat, work, given.callbacks, transport, found.names
     )
     attributes = attribute_rules(
-        placed,
+        placed.config,
+        parties,
+        placed.before,
         transport,
         accepted,
         found,

@@ -14,7 +14,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import TOKEN_COUNTS
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.assemble.data.reading import empty_batch
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.strategies import Strategy
 from hpc_fl.training.objectives.losses import IGNORED

@@ -21,12 +21,7 @@ from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.assemble.models.model import (
-    BuiltModule,
-    flatten_whole,
-    takes_float64,
-    undone_before_placement,
-)
+from hpc_fl.engine.assemble.models.model import flatten_whole, undone_before_placement
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask, Stages
 from hpc_fl.engine.callbacks.base import Callback
@@ -45,6 +40,7 @@ from hpc_fl.engine.plan.resolve import with_codec, with_parties, with_split
 from hpc_fl.engine.plan.step_ahead import watching_hook
 from hpc_fl.engine.plan.training.function import trained_by_function
 from hpc_fl.engine.trials.changing_frozen import with_changing_frozen
+from hpc_fl.engine.trials.module import BuiltModule, takes_float64
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.state.first_call import FIRST_CALL_ADVICE
 from hpc_fl.parallel.peer_copies import require_peer_copies

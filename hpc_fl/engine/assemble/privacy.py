@@ -16,12 +16,12 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.callbacks.privacy_store import AccountStore
 from hpc_fl.engine.plan.data.data_privacy import guarantee_advice, guards_model
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.models.state.undo import trial
 from hpc_fl.privacy.account import Account, scale_calls, without_sampling

@@ -30,7 +30,7 @@ from hpc_fl.data.source import (
 )
 from hpc_fl.data.stores.on_demand import OnDemandStore, column_mask
 from hpc_fl.data.stores.streams import StreamSource, StreamStore
-from hpc_fl.engine.assemble.parts import make_cohort
+from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.engine.plan.data.in_memory import options_needing_random_access, options_needing_tensors
 from hpc_fl.errors import ConfigError, DataError

@@ -42,15 +42,13 @@ from hpc_fl.data import DataLike
 from hpc_fl.elastic.rescue import remove_rescues
 from hpc_fl.engine.advice.header import describe_run, header_of
 from hpc_fl.engine.advice.link_saving import warn_of_full_link
-from hpc_fl.engine.advice.model import model_notices
-from hpc_fl.engine.advice.notices import cluster_notices, run_notices
+from hpc_fl.engine.advice.notices import cluster_notices, model_notices, run_notices
 from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_rounds
 from hpc_fl.engine.assemble.context import assemble_run
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
@@ -91,6 +89,7 @@ from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.engine.session.student import Student
 from hpc_fl.engine.session.worker import opens_same_data
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import HpcFlError, few
 from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms

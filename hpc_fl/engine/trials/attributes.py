@@ -19,9 +19,11 @@ from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore, Request
-from hpc_fl.engine.assemble.placed_model import PlacedModel
+from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.data.data_privacy import is_private
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.trials.attribute_writes import AttributeTrial
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import few
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import ObjectState, Place
@@ -59,23 +61,30 @@ def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transp
     return len(sizes) > transport.size or len(store.party_ids) > 1
 
 
-def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_privacy: bool) -> FoundState:
+def find_state(
+    config: Config,
+    built: BuiltModule,
+    model: FlatModel,
+    parties: Parties,
+    before: ResumeInfo,
+    accepted: Collection[str],
+    *,
+    state_costs_privacy: bool,
+) -> FoundState:
     """Call the model in a trial, if it sets attributes or if the accountant must know whether it does.
 
     Raises:
         ModelError: With ``state_costs_privacy``, if the model carries a tensor from call to call.
     """
-    config = placed.config
-    model = placed.flat
     resets = _private_resets(config) if state_costs_privacy else config.training.reset_attributes
-    is_needed = placed.built.sets_attributes and config.mode is not Mode.VERTICAL
+    is_needed = built.sets_attributes and config.mode is not Mode.VERTICAL
     if state_costs_privacy:
         is_needed = config.training.local is None and SHARED_ATTRIBUTES not in accepted
-    if not is_needed or _is_traced(placed) or not placed.parties.store.counts.any():
+    if not is_needed or _is_traced(config) or not parties.store.counts.any():
         return FoundState()
 
     # Each of two batches finds what a step on the other has left.
-    batches = _two_batches(placed.parties.store)
+    batches = _two_batches(parties.store)
     advice = _private_advice(config)
     carried: set[Place] = set()
     for first, second in (batches, batches[::-1]):
@@ -89,11 +98,11 @@ def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_pr
             if not state_costs_privacy:
                 attaches = any(is_attachment(place, change.value) for place, change in changes.items())
                 # A stored run that asks for moving parties has been allowed to move them.
-                moves = placed.before.resets_tensors and config.comm.move_parties
+                moves = before.resets_tensors and config.comm.move_parties
                 found = FoundState(
                     () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
                 )
-                if len(placed.parties.sizes) == 1:
+                if len(parties.sizes) == 1:
                     return found
                 return _with_stored_tensors(found, AttributeTrial(model, start, first, (), advice))
             if changes:
@@ -102,7 +111,9 @@ def find_state(placed: PlacedModel, accepted: Collection[str], *, state_costs_pr
 
 
 def attribute_rules(
-    placed: PlacedModel,
+    config: Config,
+    parties: Parties,
+    before: ResumeInfo,
     transport: Transport,
     accepted: Collection[str],
     found: FoundState,
@@ -115,7 +126,9 @@ def attribute_rules(
     """Return the rules for the parties' attributes, or None for a pipeline, whose trace sets no attribute.
 
     Args:
-        placed: The model and its parties.
+        config: The run's configuration.
+        parties: The parties, as they are placed on the ranks.
+        before: What a resumed run keeps from its beginning.
         transport: The ranks that train.
         accepted: The cases that the run does not refuse.
         found: The result of :func:`find_state`.
@@ -124,15 +137,14 @@ def attribute_rules(
         is_stateless: Whether the accountant assumes that parties carry no state.
         has_callbacks: Whether the user has given this rank a callback.
     """
-    config = placed.config
-    store = placed.parties.store
+    store = parties.store
     resets = config.training.reset_attributes
     has_function = config.training.local is not None
-    if _is_traced(placed) and not has_function:
+    if _is_traced(config) and not has_function:
         return None
     is_stateless &= not has_function  # The accountant takes every local function to have state.
-    is_stored = placed.before.resets_tensors
-    shares_module = parties_share_module(placed.parties.sizes, store, transport)
+    is_stored = before.resets_tensors
+    shares_module = parties_share_module(parties.sizes, store, transport)
     separates = (shares_module or is_stateless) and SHARED_ATTRIBUTES not in accepted
     is_checked = separates and is_private(config) and not has_function
     advice = how_to_accept(SHARED_ATTRIBUTES, config.accept)
@@ -157,7 +169,7 @@ def attribute_rules(
         recomputed=found.recomputed,
         # The calls in a user's function may build on each other, and the whole function is undone.
         per_call=found.per_call if config.evaluate.function is None else frozenset(),
-        has_one_party=len(placed.parties.sizes) == 1,
+        has_one_party=len(parties.sizes) == 1,
         copies=max(1, min(len(store.party_ids), visits // transport.size)),
         local_ranks=transport.local_size,
         has_callbacks=has_callbacks,
@@ -207,8 +219,8 @@ def _private_advice(config: Config) -> str:
     return advice
 
 
-def _is_traced(placed: PlacedModel) -> bool:
-    return placed.config.parallel.splits and placed.config.parallel.trace is not False
+def _is_traced(config: Config) -> bool:
+    return config.parallel.splits and config.parallel.trace is not False
 
 
 def _two_batches(store: PartyStore) -> list[Batch]:

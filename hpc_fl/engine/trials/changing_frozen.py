@@ -21,9 +21,9 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.data.data_privacy import is_protected
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.state.frozen_writes import (
     FrozenWatch,

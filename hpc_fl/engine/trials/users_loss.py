@@ -14,8 +14,8 @@ from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data import Dataset
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.plan.training.loss import make_loss
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.engine.trials.probe import attempt_with_graph
 from hpc_fl.errors import ConfigError
 from hpc_fl.models.state import undo

@@ -10,7 +10,7 @@ from benchmarks.simulators import jobs, standard
 from benchmarks.simulators.in_hpc_fl import SETTINGS
 from benchmarks.simulators.recipe import Run
 from hpc_fl.engine.assemble import make_dataset, make_partition
-from hpc_fl.engine.assemble.parts import make_cohort
+from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.errors import ConfigError
 
 pytestmark = pytest.mark.not_in_ci

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from hpc_fl.cli.app import app
 from hpc_fl.cluster.checks import ranks
 from hpc_fl.comm.missing_gpus import why_gpus_unused
-from hpc_fl.engine.assemble.parts import pick_device
+from hpc_fl.engine.plan.models.devices import pick_device
 from hpc_fl.errors import ConfigError, HpcFlError
 
 OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 12020)"

@@ -8,7 +8,7 @@ import pytest
 from hpc_fl import make_config
 from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.data.builtin.text import text as load_text
-from hpc_fl.engine.assemble.parts import read_data
+from hpc_fl.engine.assemble.data.reading import read_data
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError
 

@@ -13,8 +13,8 @@ import hpc_fl.tables
 from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.reading import read_data
 from hpc_fl.engine.assemble.data.resume import read_resume_info
-from hpc_fl.engine.assemble.parts import read_data
 from hpc_fl.engine.plan.data.data_privacy import split_rule
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.rundir import RunDir

@@ -13,7 +13,7 @@ import hpc_fl
 from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.notices import EvaluationWatch
+from hpc_fl.engine.advice.notices import EvaluationWatch
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.session import Session
 

@@ -38,7 +38,7 @@ from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_peop
 from hpc_fl.data.stores.on_demand import OnDemandStore
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.parts import empty_batch, read_data
+from hpc_fl.engine.assemble.data.reading import empty_batch, read_data
 from hpc_fl.engine.parties.everyone import opens_all_parties, with_all_named, with_all_of_partition
 from hpc_fl.engine.parties.parties import (
     Parties,

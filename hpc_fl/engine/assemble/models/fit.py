@@ -16,8 +16,9 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data import Dataset
-from hpc_fl.engine.assemble.models.model import BuiltModule, CrowdedTrialError, make_module
+from hpc_fl.engine.assemble.models.model import make_module
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.trials.module import BuiltModule, CrowdedTrialError
 from hpc_fl.errors import ModelError
 from hpc_fl.models.budget import OverBudget, parameter_budget
 from hpc_fl.models.deferred import deferred_tensors, place_tensor, stop_lending

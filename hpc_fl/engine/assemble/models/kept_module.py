@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable
 from torch import Tensor
 
 from hpc_fl.checkpoint.split.original_parameters import InitialValues
-from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.trials.module import BuiltModule
 
 
 class KeptModule:

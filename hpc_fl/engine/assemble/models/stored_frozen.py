@@ -13,7 +13,7 @@ from hpc_fl.checkpoint.identity import StoredFrozen
 from hpc_fl.checkpoint.lazy import copy_into
 from hpc_fl.checkpoint.split.whole_module import first_names
 from hpc_fl.core.slots import named_tensors
-from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import few
 from hpc_fl.models.deferred import materialize
 

@@ -20,13 +20,13 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.fingerprint import disagreement
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.components import optimizer_of
 from hpc_fl.engine.plan.data.data_privacy import is_protected
 from hpc_fl.engine.plan.data.in_memory import require_supported_batches
 from hpc_fl.engine.plan.training.loss import balanced, check_shift, check_targets, make_loss
 from hpc_fl.engine.trials.forward import TrialResult
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
 from hpc_fl.strategies import Strategy
 from hpc_fl.training.batching.batches import LocalSteps

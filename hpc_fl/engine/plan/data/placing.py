@@ -11,10 +11,10 @@ from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.parts import graph_edges
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.plan.resolve import with_parties
+from hpc_fl.engine.plan.topology import graph_edges
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.blocks import with_neighbours_together
 

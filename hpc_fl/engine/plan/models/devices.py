@@ -1,16 +1,43 @@
-"""Choose the devices on which a rank runs its pipeline stages."""
+"""Chooses a rank's device, or those on which it runs its pipeline stages."""
 
 from __future__ import annotations
 
 import torch
 
 from hpc_fl.comm.launchers import device_rank
-from hpc_fl.comm.missing_gpus import usable_gpus
+from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.core.arithmetic import ceil_div
-from hpc_fl.engine.assemble.parts import pick_device
+from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.workers import Workers
+
+
+def pick_device(name: str, local_rank: int) -> torch.device:
+    """Resolve a device name for this rank, and make a GPU the current device.
+
+    Args:
+        name: ``cpu``, ``cuda``, ``cuda:N`` or ``auto``, which takes a GPU if there is one.
+        local_rank: The rank within its host. Modulo the number of GPUs, it selects a GPU that has no number.
+
+    Returns:
+        The device.
+
+    Raises:
+        ConfigError: If the named GPU does not exist.
+    """
+    gpus = usable_gpus()
+    if name == "cpu" or (name == "auto" and not gpus):
+        return torch.device("cpu")
+    if not gpus:
+        raise ConfigError(
+            f"device: got {name!r}, but torch finds no GPU; expected cpu or auto. The cause: {why_no_gpu()}"
+        )
+    device = torch.device(name if ":" in name else f"cuda:{local_rank % gpus}")
+    if device.index >= gpus:
+        raise ConfigError(f"device: got {name!r}, but there are {gpus} GPUs, numbered from 0")
+    torch.cuda.set_device(device)
+    return device
 
 
 def make_workers(config: Config, local_rank: int) -> Workers | None:

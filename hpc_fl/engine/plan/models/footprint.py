@@ -24,13 +24,13 @@ from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
-from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.engine.assemble.parts import graph_period
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.collective import uses_feedback
 from hpc_fl.engine.plan.components import component
 from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.engine.plan.models import lean
+from hpc_fl.engine.plan.topology import graph_period
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import CodecError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.parallel.memory import Footprint

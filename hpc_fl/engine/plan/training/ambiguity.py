@@ -16,13 +16,13 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import UNAPPLIED_MASKS
 from hpc_fl.core.telemetry.run_warnings import recorded
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.plan.models.graphs import mask_faults
 from hpc_fl.engine.plan.training.binary_targets import binary_target_faults
 from hpc_fl.engine.plan.training.loss import FIRST_IS_SCORED, built_in_modes, takes_second_softmax
 from hpc_fl.engine.trials.forward import TrialResult
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ModelError
 from hpc_fl.training.objectives.losses import (
     LOSSES,

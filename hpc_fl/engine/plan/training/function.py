@@ -14,8 +14,8 @@ from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.core.flat import personal_names
 from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import running_statistics
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.plan.components import has_parameter
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction

@@ -16,7 +16,7 @@ from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import exchange
 from hpc_fl.config.load import sections_in
 from hpc_fl.config.section import name_of
-from hpc_fl.engine.assemble import parts
+from hpc_fl.engine.plan.topology import GROUPS
 from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.gossip.topology import from_edges
 
@@ -82,7 +82,7 @@ def train(folder, hosts, section, rounds, start=None, **changes):
         return hpc_fl.train(config, transport=transport, run_dir=folder, resume=start is not None)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(parts, "host_names", lambda _: list(hosts))
+        patch.setattr("hpc_fl.engine.plan.topology.host_names", lambda _: list(hosts))
         return run_ranks(len(hosts), rank, timeout=300, hosts=hosts)[0]
 
 
@@ -158,7 +158,7 @@ def test_the_copies_are_reset_only_if_the_groups_have_changed(recorded, between,
     section = hierarchical("onebit", between=between)
 
     def train_in(groups, folder, rounds, start=None):
-        monkeypatch.setitem(parts.GROUPS, "machine", lambda *_: groups)
+        monkeypatch.setitem(GROUPS, "machine", lambda *_: groups)
         return train(tmp_path / folder, "a", section, rounds, start and tmp_path / start).loss
 
     first = [[0, 3, 4], [1, 5, 6], [2, 7]]

@@ -10,8 +10,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.parties.parties import Parties
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.parallel.display import TimelineEntry
 from hpc_fl.parallel.traced.plan import Plan
 from hpc_fl.parallel.untraced import UntracedPlan

@@ -14,10 +14,11 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.models.fit import materialized
-from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
+from hpc_fl.engine.assemble.models.model import flatten_whole, initial_values
 from hpc_fl.engine.assemble.models.splits.interface import SplitTask
 from hpc_fl.engine.plan.models.devices import is_distributed
 from hpc_fl.engine.trials.changing_frozen import with_changing_frozen
+from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.models.state.undo import trial
 from hpc_fl.parallel import display

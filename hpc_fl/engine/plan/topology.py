@@ -1,145 +1,33 @@
-"""Build the data, cohort and topology that a configuration names."""
+"""Constructs the gossip topology that a configuration names, and its mixing matrices."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-import numpy as np
-import torch
-
-from hpc_fl import data, strategies
+from hpc_fl import strategies
 from hpc_fl.collectives.intranode import host_names
-from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import FromFile
 from hpc_fl.config.section import Named
-from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.plan.components import component
-from hpc_fl.engine.plan.data.data_privacy import split_rule
-from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
 from hpc_fl.gossip.blocks import period_edges
 from hpc_fl.gossip.topology.finite import base_edges
 from hpc_fl.gossip.topology.names import matched_by_name
 from hpc_fl.gossip.topology.topology import one_peer_exponential_edges, one_peer_hypercube_edges
-from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
 
-COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
-    **dict.fromkeys(
-        ("all", "lazy", "ornstein_uhlenbeck"), lambda _, config, __: FixedCohort([range(config.parties)])
-    ),
-    "uniform": lambda section, config, _: RandomCohort(config.parties, section.size, config.seed),
-    "poisson": lambda section, config, _: Poisson(config.parties, section.rate, config.seed),
-    "weighted": lambda section, config, sizes: _by_size(config, section.size, sizes),
-    "clustered": lambda section, config, sizes: Clustered(section.size, config.seed, sizes),
-    "power_of_choice": lambda section, config, sizes: _by_size(config, section.candidates, sizes),
-    "norm": lambda section, config, _: RandomCohort(
-        config.parties, section.candidates or config.parties, config.seed
-    ),
-    "fixed": lambda section, _, __: FixedCohort(section.rounds),
-}
-"""The builder of each cohort rule, which takes its section, the configuration and the parties' sizes."""
 _PERIODIC: Final[dict[str, Callable[..., list[Int64Array]]]] = {
     "base": base_edges,
     "one_peer_exponential": one_peer_exponential_edges,
     "one_peer_hypercube": one_peer_hypercube_edges,
 }
 """The functions that return the edges of each round of a periodic topology."""
-
-
-def read_data(
-    config: Config, round_: int = 0, *, before: ResumeInfo = NEW_RUN
-) -> data.Dataset | data.LocalData:
-    """Open the configured data on this rank. Rows are read only when they are needed.
-
-    Args:
-        config: The run's configuration.
-        round_: The number of finished rounds, for data that change under ``data.online``.
-        before: A resumed run keeps the split, the features and the reading of cells with which it began.
-
-    Returns:
-        One data set for all parties, or this rank's own parties.
-    """
-    began = FirstReading(
-        before.recipe, before.legacy_split, before.blank_merged_cells, before.mixed_encodings
-    )
-    factory = component(
-        config.data,
-        "data",
-        data,
-        seed=config.seed,
-        round_=round_,
-        run_config=config,
-        grows=bool(config.data.online),
-        split=split_rule(config, legacy=before.legacy_split),
-        numeric_answers=not before.drops_numeric_answers,
-        mixed_encodings=before.mixed_encodings,
-        began=began if before.resumed else None,
-        splits_again=config.evaluate.holdout is not None,
-    )
-    return data.function(factory.func, factory.keywords)
-
-
-def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
-    """Return empty inputs (0, *shape) and targets (0, *target), which show the data's shapes and dtypes."""
-    return dataset.train.rows(np.empty(0, np.int64))
-
-
-def make_dataset(config: Config) -> data.Dataset:
-    """Return the configured data as one data set that can be partitioned over the parties."""
-    return data.as_dataset(read_data(config))
-
-
-def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
-    """Draw parties in proportion to their samples, without also weighting them by their samples.
-
-    Strategies whose server state is a weighted sum of party states keep the plain weights, and so does CoCoA.
-    Their fixed point does not depend on who is drawn.
-    """
-    strategy = config.strategy
-    solver = config.training.solver
-    # These are the exceptions above, in which the parties and the server accumulate the same state.
-    paired = (strategy.spec.by_share and strategy.spec.keeps) or (solver and solver.name == "cocoa")
-    by_samples = strategy.options().get("weighting", "samples") != "equal"
-    return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
-
-
-def make_cohort(config: Config, sizes: Int64Array) -> Cohort:
-    """Build the configured rule that draws each round's parties, given every party's number of samples."""
-    return COHORTS[config.cohort.name](config.cohort, config, sizes)
-
-
-def pick_device(name: str, local_rank: int) -> torch.device:
-    """Resolve a device name for this rank, and make a GPU the current device.
-
-    Args:
-        name: ``cpu``, ``cuda``, ``cuda:N`` or ``auto``, which takes a GPU if there is one.
-        local_rank: The rank within its host. Modulo the number of GPUs, it selects a GPU that has no number.
-
-    Returns:
-        The device.
-
-    Raises:
-        ConfigError: If the named GPU does not exist.
-    """
-    gpus = usable_gpus()
-    if name == "cpu" or (name == "auto" and not gpus):
-        return torch.device("cpu")
-    if not gpus:
-        raise ConfigError(
-            f"device: got {name!r}, but torch finds no GPU; expected cpu or auto. The cause: {why_no_gpu()}"
-        )
-    device = torch.device(name if ":" in name else f"cuda:{local_rank % gpus}")
-    if device.index >= gpus:
-        raise ConfigError(f"device: got {name!r}, but there are {gpus} GPUs, numbered from 0")
-    torch.cuda.set_device(device)
-    return device
 
 
 def make_schedule(
