@@ -12,8 +12,6 @@ from hpc_fl.engine.trials.forward import TrialResult
 from hpc_fl.engine.trials.probe import attempt, attempt_with_graph
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state import undo
-from hpc_fl.models.state.preserve import preserved_buffers
-from hpc_fl.parallel.traced.restoring import restored_attributes
 
 
 def with_head_outputs(trial: TrialResult, module: nn.Module, batch: Batch) -> TrialResult:
@@ -26,7 +24,7 @@ def with_head_outputs(trial: TrialResult, module: nn.Module, batch: Batch) -> Tr
         heads[:] = [tensor.detach().to("meta") for tensor in later if _is_head_of(tensor, first)]
         return read_output(returned)
 
-    with torch.enable_grad(), restored_attributes(module), preserved_buffers(module), eager_trial():
+    with torch.enable_grad(), undo.trial(module, weights=False), eager_trial():
         attempt(module, trial.call, batch, read)
     return replace(trial, head_outputs=tuple(heads))
 

@@ -20,8 +20,7 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.engine.trials.forward import TrialResult
 from hpc_fl.engine.trials.probe import attempt
 from hpc_fl.models.compiled import eager_trial
-from hpc_fl.models.state.preserve import preserved_buffers
-from hpc_fl.parallel.traced.restoring import restored_attributes
+from hpc_fl.models.state import undo
 from hpc_fl.training.objectives.losses import CustomLoss, scores_classes
 from hpc_fl.training.objectives.target_shapes import trying
 
@@ -131,7 +130,7 @@ def with_probabilities(trial: TrialResult, module: nn.Module, batch: Batch) -> T
         watch = _Watch(computes=True)
         for layer in modes:  # The model's own train() may do more, such as merging an adapter.
             layer.training = mode == "train"
-        with restored_attributes(module), preserved_buffers(module), eager_trial(), watch:
+        with undo.trial(module, weights=False), eager_trial(), watch:
             outputs = attempt(module, trial.call, batch).logits
         if outputs is None or not watch.holds_probabilities(outputs):
             break

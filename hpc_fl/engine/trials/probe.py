@@ -50,8 +50,8 @@ from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError, ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.hub_kernels import fetch_hub_kernels
+from hpc_fl.models.state import undo
 from hpc_fl.models.state.preserve import preserved_buffers
-from hpc_fl.parallel.traced.restoring import restored_attributes
 from hpc_fl.training.objectives.losses import IGNORED, LOSSES, batch_loss, scores_classes
 from hpc_fl.training.objectives.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column
 
@@ -121,15 +121,15 @@ def find_call(
             if call.own_loss:
                 call = _LossProbe(module, call, batch, output).described()
                 if seeks_loss and (output.logits is None or call.logits_apart):
-                    with restored_attributes(module):
+                    with undo.trial(module, weights=False):
                         call = replace(call, later_loss=_has_later_loss(module, call, batch))
             elif call.label_key is not None:
-                with restored_attributes(module):
+                with undo.trial(module, weights=False):
                     call = replace(call, may_return_losses=_may_return_losses(module, call, batch))
                     if seeks_loss and _returns_terms(module, replace(call, trains_for_loss=True), batch):
                         call = replace(call, unused_labels=_UNNAMED_SCALARS)
             elif seeks_loss:
-                with restored_attributes(module), preserved_buffers(module):
+                with undo.trial(module, weights=False):
                     call = replace(call, unused_labels=_effect_of_labels(module, batch, call, candidates))
     for layer, training in modes.items():
         layer.training = training
@@ -232,7 +232,7 @@ def _chosen(
     # Some models, such as detectors, return their loss only in training mode.
     if (seeks_loss or isinstance(batch.inputs, Labelled)) and not call.own_loss:
         in_training = [replace(candidate, trains_for_loss=True) for candidate in candidates]
-        with restored_attributes(module):  # Its training passes must not advance a step counter.
+        with undo.trial(module, weights=False):  # Its training passes must not advance a step counter.
             training_call, training_output = _first_working(module, batch, in_training)
         if training_call.own_loss:
             call = training_call

@@ -1,4 +1,4 @@
-"""Trial passes: the calls of a model that train nothing, and the records by which they are undone.
+"""What a call does to a model's state: the records that show it, and the first call, which may last.
 
-A pass belongs inside :func:`hpc_fl.models.state.undo.trial`.
+A call that trains nothing belongs inside :func:`hpc_fl.models.state.undo.trial`, which undoes it.
 """

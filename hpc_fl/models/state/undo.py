@@ -1,7 +1,7 @@
 """The context in which a trial pass leaves no trace."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from torch import Tensor, nn
@@ -23,7 +23,7 @@ class Record(NamedTuple):
 
 
 @contextmanager
-def trial(module: nn.Module, *, weights: bool = True) -> Iterator[Record]:
+def trial(module: nn.Module, *, weights: bool = True, keeps_success: bool = False) -> Iterator[Record]:
     """Restore a module's tensors, attributes, modes, ``requires_grad`` and all generators after the block.
 
     Two things remain: the initialisation of lazy layers, and a write in place to a frozen base that is too
@@ -32,6 +32,7 @@ def trial(module: nn.Module, *, weights: bool = True) -> Iterator[Record]:
     Args:
         module: The module.
         weights: Whether to copy the parameters to the host. Otherwise the block must restore their values.
+        keeps_success: Whether the block is undone only if it raises.
 
     Yields:
         The record, which tells what the block has changed so far.
@@ -41,18 +42,23 @@ def trial(module: nn.Module, *, weights: bool = True) -> Iterator[Record]:
     modes = [(layer, layer.training) for layer in module.modules()]
     gradients = [(parameter, parameter.grad) for parameter in module.parameters() if not is_lazy(parameter)]
     record = Record(record_tensors(module, weights=weights), ObjectState(module, light=True))
-    with restored_generators():
-        try:
-            yield record
-            if module.training != was_training:  # An override may take adapters out of the weights again.
-                module.train(was_training)
-        finally:
-            record.objects.restore()
-            record.tensors.restore_values()
-            for layer, training in modes:
-                layer.training = training
-            for parameter, gradient in gradients:
-                parameter.grad = gradient
+
+    def restore() -> None:
+        record.objects.restore()
+        record.tensors.restore_values()
+        for layer, training in modes:
+            layer.training = training
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
+
+    with ExitStack() as undo:
+        undo.enter_context(restored_generators())
+        undo.callback(restore)
+        yield record
+        if keeps_success:
+            undo.pop_all()
+        elif module.training != was_training:  # An override may take adapters out of the weights again.
+            module.train(was_training)
 
 
 def record_tensors(module: nn.Module, *, weights: bool = True) -> ModuleState:

@@ -10,12 +10,12 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.errors import listed
-from hpc_fl.models.state.preserve import digest, preserved_buffers
+from hpc_fl.models.state import undo
+from hpc_fl.models.state.preserve import digest
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.traced.capture import Capture, without_compilation
 from hpc_fl.parallel.traced.independence import BATCH_NORMS, two_different
 from hpc_fl.parallel.traced.parameter_writes import preserved_parameters
-from hpc_fl.parallel.traced.restoring import restored_attributes
 from hpc_fl.parallel.traced.trace_check import seeded_outputs
 
 _NAMED_BUFFERS: Final = 3
@@ -61,8 +61,7 @@ def _changed_again(
     digests = []
     with (
         without_compilation(module),
-        restored_attributes(module),
-        preserved_buffers(module),
+        undo.trial(module, weights=False),
         preserved_parameters(module),
     ):
         # An average may start at its target, and would then move only once the weights do. The mean with a

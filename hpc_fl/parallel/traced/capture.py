@@ -29,6 +29,7 @@ from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import EAGER, disable_compilation, uncompiled_name
 from hpc_fl.models.deferred import deferred_tensors
+from hpc_fl.models.state import undo
 from hpc_fl.parallel.options import BatchDim
 from hpc_fl.parallel.traced.aliases import reached_by_gradients
 from hpc_fl.parallel.traced.failures import (
@@ -40,7 +41,6 @@ from hpc_fl.parallel.traced.failures import (
 from hpc_fl.parallel.traced.parameter_writes import NoDataAssignments, preserved_parameters
 from hpc_fl.parallel.traced.python_state import PythonState
 from hpc_fl.parallel.traced.randomness import is_random
-from hpc_fl.parallel.traced.restoring import restored_on_failure
 from hpc_fl.parallel.traced.rewrite import (
     ContiguousPairs,
     assignments_as_copies,
@@ -297,7 +297,7 @@ def _first_trace(
     def attempt(traces: Sequence[Callable[[], Capture]], *, strided: bool) -> Capture | None:
         for trace in traces:
             try:
-                with restored_on_failure(module), _placeholders(module, device, strided=strided):
+                with undo.trial(module, weights=False), _placeholders(module, device, strided=strided):
                     return trace()
             except Exception as error:  # Tracing raises many types.
                 if is_out_of_memory(error):

@@ -18,11 +18,14 @@ import numpy as np
 from torch import Tensor, nn
 
 from hpc_fl.errors import TraceError
-from hpc_fl.parallel.traced.restoring import TORCH_ATTRIBUTES, restored_attributes, save_generators
 from hpc_fl.parallel.traced.snapshots import CopyCache, Snapshot, comparable, differences, layer_structure
 
 _FRAMEWORKS: Final = frozenset(("builtins", "abc", "typing", "torch", "transformers", "peft", "hpc_fl"))
 """Installed packages that define layers, but whose variables are not a model's settings."""
+_TORCH_ATTRIBUTES: Final = frozenset({*vars(nn.Module()), "_flat_weights", "_flat_weight_refs"}) - {
+    "training"
+}
+"""The attributes in which torch keeps a layer's tensors, sublayers and hooks."""
 
 
 class _NamedLayer(NamedTuple):
@@ -109,17 +112,13 @@ class PythonState:
     def record(self) -> Iterator[None]:
         """Note what this thread reads from the layers between :meth:`begin` and :meth:`end`.
 
-        Like tracing, this patches all modules of the process. The layers' attributes and the global
-        generators of Python and NumPy are restored afterwards.
+        Like tracing, this patches all modules of the process. The caller undoes the pass.
         """
-        restore_generators = save_generators()
-        with restored_attributes(self._module), self.counting_new_generators():
+        with self.counting_new_generators(), self._intercepting_attributes():
             try:
-                with self._intercepting_attributes():
-                    yield
+                yield
             finally:
                 self._recording = False
-                restore_generators()
 
     def begin(self) -> None:
         """Mark the start of the pass within :meth:`record`; the tracer itself reads attributes before it."""
@@ -156,7 +155,7 @@ class PythonState:
             """Return the real layer behind ``layer``, or None if this access is not to be recorded."""
             if not self._recording or get_ident() != thread:
                 return None
-            if name in TORCH_ATTRIBUTES or name.startswith("__"):
+            if name in _TORCH_ATTRIBUTES or name.startswith("__"):
                 return None
             return layers.get(id(original_getattribute(layer, "__dict__")))
 

@@ -18,6 +18,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.errors import TraceError
+from hpc_fl.models.state import undo
 from hpc_fl.models.state.preserve import preserved_buffers
 from hpc_fl.parallel.traced.batch_sizes import trace_for_batch
 from hpc_fl.parallel.traced.capture import Capture, without_compilation
@@ -25,7 +26,6 @@ from hpc_fl.parallel.traced.cut import Layer, compile_stages
 from hpc_fl.parallel.traced.failures import as_trace_error
 from hpc_fl.parallel.traced.parameter_writes import ParameterWrites, preserved_parameters
 from hpc_fl.parallel.traced.python_state import changing_state_error
-from hpc_fl.parallel.traced.restoring import restored_on_failure
 from hpc_fl.parallel.traced.snapshots import differences
 
 _TOLERANCE: Final = 1e-2
@@ -49,7 +49,7 @@ def settle_python_state(capture: Capture, module: nn.Module, example: Arguments)
         return False
     before = python.snapshot() | python.generators()
     writes = ParameterWrites(module)
-    with restored_on_failure(module), as_trace_error(), ExitStack() as on_failure:
+    with undo.trial(module, weights=False, keeps_success=True), as_trace_error(), ExitStack() as on_failure:
         on_failure.callback(writes.undo)
         # The first pass may fill a cache. If the second changes a value too, every pass is taken to.
         for passes in range(2):
@@ -105,7 +105,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
     Raises:
         TraceError: If the gradients differ, or the graph loses a write to a tensor. The message names it.
     """
-    with restored_on_failure(module), as_trace_error():
+    with undo.trial(module, weights=False, keeps_success=True), as_trace_error():
         trace = trace_for_batch(capture, module, example, "batch sizes above 1")
         differing = _differing_gradient(trace, module, example)
         if differing and _has_attention(trace):
