@@ -338,7 +338,6 @@ def _callbacks_and_monitor(
         monitor=monitor,
         own_models=by_own_models,
         shared_folder=isinstance(checkpoints, CheckpointStore),
-        drops_non_finite_parties=context.before.drops_non_finite_parties,
         training_seconds=lambda: records.trained,
     )
     if by_own_models:

@@ -32,8 +32,7 @@ class _Chain(StepHook):
 
     def project(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
         for hook in self.hooks:
-            if hasattr(hook, "project"):  # a user's hook need not be a subclass, and may predate the method
-                hook.project(party_ids, params, received)
+            hook.project(party_ids, params, received)
 
     def end(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
         for hook in self.hooks:

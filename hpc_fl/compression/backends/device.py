@@ -7,7 +7,6 @@ torch's, so kernels, CuPy operations and torch operations run in program order w
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
@@ -58,7 +57,7 @@ def on_device(x: Any) -> AbstractContextManager[None]:
 
     if (index, pointer) not in _streams:
         with torch.cuda.device(index):
-            _streams[index, pointer] = cupy.cuda.Stream.from_external(_StreamHandle(pointer))
+            _streams[index, pointer] = cupy.cuda.Stream.from_external(torch.cuda.current_stream(index))
 
     # Events are needed for a CuPy array, unless CuPy's stream is one of torch's that this function has set.
     # On CuPy's default stream, an array that borrows its memory through DLPack is a tensor's view: no events.
@@ -66,16 +65,6 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     if needs_events and not cupy_stream.ptr:  # CuPy does not export the class of the memory that it borrows.
         needs_events = type(x.data.mem).__name__ != "DLPackMemory"
     return _OnStream(index, _streams[index, pointer], cupy_stream if needs_events else None)
-
-
-@dataclass(frozen=True)
-class _StreamHandle:
-    """The CUDA stream protocol, which the streams of older torch versions do not implement."""
-
-    pointer: int
-
-    def __cuda_stream__(self) -> tuple[int, int]:
-        return 0, self.pointer
 
 
 class _OnStream(AbstractContextManager[None]):

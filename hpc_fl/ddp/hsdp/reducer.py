@@ -46,7 +46,6 @@ from hpc_fl.optimizers.dtensors import local_part
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
 
-_MUON: Final = getattr(torch.optim, "Muon", ())
 _TOO_EARLY: Final = (
     "ddp.compress: gradients were used before their exchange, which ends with the backward() that reaches "
     "the model's outputs. Step the optimiser after that call, and not in a parameter's hook. Run a forward "
@@ -259,7 +258,7 @@ class Reducer:
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Warn, once, of an optimiser whose own traffic between the replicas outweighs the gradients'."""
-        if not self._warned and self._replica.mesh.ndim == 2 and isinstance(optimizer, _MUON):
+        if not self._warned and self._replica.mesh.ndim == 2 and isinstance(optimizer, torch.optim.Muon):
             self._warned = True
             warnings.warn(
                 "ddp.compress: on a 2-D mesh, DTensor spreads the matrix products of torch.optim.Muon over "

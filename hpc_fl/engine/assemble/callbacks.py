@@ -61,7 +61,6 @@ def make_loop_callbacks(
     monitor: Monitor | None,
     own_models: bool,
     shared_folder: bool,
-    drops_non_finite_parties: bool,
     training_seconds: Callable[[], float],
 ) -> Iterator[Callback]:
     """Yield the callbacks that work in every mode.
@@ -77,7 +76,6 @@ def make_loop_callbacks(
         monitor: The score that ``evaluate.monitor`` names, if any.
         own_models: Whether early stopping watches the accuracy and the loss of the parties' own models.
         shared_folder: Whether all ranks see the same checkpoints.
-        drops_non_finite_parties: Whether the run began when such a party did not end it.
         training_seconds: Returns how long this rank's parties have trained.
 
     Raises:
@@ -114,7 +112,7 @@ def make_loop_callbacks(
         # A private run says nothing about its samples.
         store = None if parties.private else parties.store
         yield FailedRoundLimit(limit, store=store, uses_float16=partial(_uses_float16, rounds))
-        if not drops_non_finite_parties and (party_limit := _make_party_limit(config, parties)):
+        if party_limit := _make_party_limit(config, parties):
             yield party_limit
     if config.comm.balance and shared_folder:
         yield LoadBalancing(

@@ -37,8 +37,8 @@ _BACKWARD_PASSES: Final[Mapping[Callable[..., Any], str]] = {
 }
 """The functions that run a backward pass, and the keyword under which a mode gets their first gradients."""
 _TRANSFERS: Final = frozenset({"to", "copy_", "type_as", "_has_compatible_shallow_copy_type", "__set__"})
-_frame_compiler: Final = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: True)
-"""Returns None if Dynamo compiles no function that is called now. An older torch cannot tell."""
+_frame_compiler: Final = torch._C._dynamo.eval_frame.get_eval_frame_callback
+"""Returns None if Dynamo compiles no function that is called now."""
 
 
 class SpanningOperations(TorchFunctionMode):

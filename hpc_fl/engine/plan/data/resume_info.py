@@ -60,8 +60,6 @@ class ResumeInfo:
 
     They ignored a loss for optional labels and a final softmax, and one site decided on soft labels.
     """
-    drops_non_finite_parties: Annotated[bool, _BeforeFormat(15)] = False
-    """Those releases continued without such a party. Unlike ``accepted``, this is equal on all ranks."""
     unnamed_sites: Annotated[bool, _BeforeFormat(15)] = False
     """Those releases dropped the names of a function's sites, so a number in the weights was an id."""
     float32_weights: Annotated[bool, _BeforeFormat(16)] = False
