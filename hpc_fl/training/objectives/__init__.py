@@ -1,1 +1,1 @@
-"""Losses, and the probes that find out how a model takes a batch and what its own loss means."""
+"""Losses, and the objective that a local step minimises."""

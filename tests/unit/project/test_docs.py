@@ -6,9 +6,9 @@ import ast
 import inspect
 import re
 import shlex
+import sys
 import tomllib
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -184,17 +184,29 @@ def test_the_readmes_line_for_each_interface_fits_its_signature():
             signature.bind(*call.args, **{keyword.arg: None for keyword in call.keywords})
 
 
-def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
-    stops = re.findall(
-        r"^\d\. `([\w.]+)` in \[.*?\]\(\.\./\.\./(.*?)\)",
-        (ROOT / "docs/development/architecture.md").read_text(),
-        re.MULTILINE,
-    )
-    assert len(stops) == 9
-    for name, path in stops:
-        assert re.search(rf"(def|uint32_t) {name.split('.')[-1]}\(", (ROOT / path).read_text()), name
-    for (_, path), (following, _) in pairwise(stops):
-        assert following.split(".")[0] in (ROOT / path).read_text(), path
+def test_the_readmes_script_passes_the_stops_of_the_tour_in_order(tmp_path, monkeypatch):
+    page = (ROOT / "docs/development/architecture.md").read_text()
+    tour = page.partition("## A tour of the source")[2].partition("\n## ")[0]
+    stops = re.findall(r"^\d+\. `([\w.]+)` in \[`(.*?)`\]", tour, re.MULTILINE)
+    assert 0 < len(stops) == len(set(re.findall(r"hpc_fl/[\w/]+\.py", tour))) <= 12
+
+    called = {}  # in the order of the first calls
+
+    def note(code, _offset):
+        called.setdefault((code.co_qualname, code.co_filename.rpartition("/hpc_fl/")[2]))
+        return sys.monitoring.DISABLE
+
+    monkeypatch.chdir(tmp_path)
+    tool = sys.monitoring.PROFILER_ID
+    sys.monitoring.use_tool_id(tool, "tour")
+    try:
+        sys.monitoring.register_callback(tool, sys.monitoring.events.PY_START, note)
+        sys.monitoring.set_events(tool, sys.monitoring.events.PY_START)
+        run_block(blocks(ROOT / "README.md", "python")[0], "__main__")
+    finally:
+        sys.monitoring.set_events(tool, 0)
+        sys.monitoring.free_tool_id(tool)
+    assert [call for call in called if call in stops] == stops
 
 
 def test_the_shown_specification_is_a_whole_one():

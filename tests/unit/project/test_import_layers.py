@@ -177,7 +177,14 @@ def test_the_engine_decides_then_builds_then_advises() -> None:
     assert against_set_up_order(PACKAGE) == []
 
 
-@pytest.mark.parametrize(("step", "later"), list(combinations(SET_UP, 2)))
+def test_the_builders_have_at_most_8000_lines() -> None:
+    files = (PACKAGE / "engine" / "assemble").rglob("*.py")
+    assert sum(len(file.read_text().splitlines()) for file in files) <= 8000
+
+
+@pytest.mark.parametrize(
+    ("step", "later"), [*combinations(SET_UP, 2), ("trials", "assemble"), ("parties", "assemble")]
+)
 def test_no_step_of_the_set_up_reaches_a_later_one_through_other_modules(step: str, later: str) -> None:
     imports = _imports()
     reached = {module for module in imports if module.startswith(f"hpc_fl.engine.{step}.")}

@@ -1,1 +1,1 @@
-"""Builders of a run's parties and of the stores that hold their samples."""
+"""Opens a run's data, and builds its parties from them."""

@@ -1,1 +1,1 @@
-"""Builders of a run's model, its split over devices, and the plan of its memory."""
+"""Builders of a run's model, and of its split over devices."""

@@ -1,1 +1,1 @@
-"""Builders of a party's local training: its loss, optimiser, executor and evaluation."""
+"""Builders of a party's local training: its work, its executor and its evaluation."""
