@@ -14,7 +14,7 @@ from benchmarks.netlab.workers import run_on_host
 from benchmarks.simulators.launch import PEERS, Setting, launch
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab.lab import NetLab
-from hpc_fl.comm.launch.mpirun import available_cores
+from hpc_fl.comm.launch.allocation import available_cores
 from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
 

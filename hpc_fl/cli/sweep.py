@@ -22,7 +22,8 @@ from hpc_fl.cluster.slurm.status import describe_warnings, progress_of
 from hpc_fl.cluster.slurm.sweep import Sweep
 from hpc_fl.cluster.slurm.sweep_folder import SweepRun, describe_skipped, plan_sweep
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
-from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
+from hpc_fl.comm.launch.allocation import available_cores
+from hpc_fl.comm.launch.mpirun import handling_signals
 from hpc_fl.comm.launch.python import module_command
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config

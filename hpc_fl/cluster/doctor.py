@@ -11,14 +11,9 @@ from itertools import product
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.comm.launch.allocation import available_cores
 from hpc_fl.comm.launch.hosts import slurm_tasks
-from hpc_fl.comm.launch.mpirun import (
-    SSH_VARIABLE,
-    available_cores,
-    find_mpirun,
-    open_mpi_major,
-    ulfm_obstacle,
-)
+from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, find_mpirun, open_mpi_major, ulfm_obstacle
 from hpc_fl.comm.launch.one_host import without_network
 from hpc_fl.comm.launchers import launched, started_by
 from hpc_fl.comm.mpi.library import hidden_mpi_warning, host_copy_warning, initialise

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from hpc_fl.comm.inherited import ancestor_uses_mpi, claim, is_inherited, lineage
+from hpc_fl.comm.launch.allocation import in_step_of_srun
 from hpc_fl.comm.launch.liveness import REPORT_FILE, ROLL_FOLDER
-from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
 from hpc_fl.comm.mpi.library import world_size
 from hpc_fl.errors import ConfigError

@@ -28,6 +28,8 @@ BEAT: Final = 0.05
 """The seconds between two heartbeats, and between two readings of them, while the group changes."""
 MAX_LINE: Final = 1 << 20
 """The most bytes in one message on a worker's connection."""
+STORE_LOST: Final = "the loss of the store"
+"""The reason for the stop of a run whose workers have all lost the store."""
 
 
 def status_key(worker: int) -> str:

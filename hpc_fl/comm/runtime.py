@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard, cast
 
 from hpc_fl.comm.guard import StopSignals, guard
 from hpc_fl.comm.inherited import is_inherited
+from hpc_fl.comm.launch.allocation import available_cores
 from hpc_fl.comm.launch.liveness import sign_in
-from hpc_fl.comm.launch.mpirun import available_cores
 from hpc_fl.comm.launchers import (
     Launch,
     as_srun_tasks,

@@ -6,14 +6,11 @@ belong here. Reading the user's CSV, Excel, Parquet and NumPy files belongs in :
 Cheap to import: no torch, scikit-learn or matplotlib until they are used.
 """
 
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
 from hpc_fl.data import partition
 from hpc_fl.data.arrays import DataLike, from_arrays, function
-from hpc_fl.data.builtin.embedded import breast_cancer, digits
-from hpc_fl.data.builtin.huggingface import huggingface
-from hpc_fl.data.builtin.images import cifar10, cifar100, fashion_mnist, mnist
-from hpc_fl.data.builtin.leaf import leaf
-from hpc_fl.data.builtin.synthetic import synthetic
-from hpc_fl.data.builtin.text import text
 from hpc_fl.data.loading.loader_options import LoaderOptions
 from hpc_fl.data.local import (
     LocalData,
@@ -30,6 +27,14 @@ from hpc_fl.data.pytorch import from_torch
 from hpc_fl.data.source import ArraySource, ConcatSource, Dataset, Source
 from hpc_fl.data.stores.augment import Augmentation
 from hpc_fl.data.stores.parties import PartyStore, place
+
+if TYPE_CHECKING:
+    from hpc_fl.data.builtin.embedded import breast_cancer, digits
+    from hpc_fl.data.builtin.huggingface import huggingface
+    from hpc_fl.data.builtin.images import cifar10, cifar100, fashion_mnist, mnist
+    from hpc_fl.data.builtin.leaf import leaf
+    from hpc_fl.data.builtin.synthetic import synthetic
+    from hpc_fl.data.builtin.text import text
 
 __all__ = [
     "ArraySource",
@@ -65,3 +70,5 @@ __all__ = [
     "synthetic",
     "text",
 ]
+
+__getattr__, __dir__ = lazy_exports(__name__)

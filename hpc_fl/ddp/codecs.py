@@ -7,7 +7,7 @@ from typing import Any, Final, TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
-from hpc_fl.collectives.reduction import REDUCTIONS
+from hpc_fl.collectives.factory import REDUCTIONS
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.registry import CODECS, NAMES

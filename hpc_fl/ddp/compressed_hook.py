@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.futures import Future
 from torch.optim import Optimizer
 
-from hpc_fl.collectives.reduction import Route
+from hpc_fl.collectives.factory import Route
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases, Pipeline, within
 from hpc_fl.compression import Codec

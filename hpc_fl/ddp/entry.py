@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed import ProcessGroup
 
 from hpc_fl.collectives.agreement import handshake
-from hpc_fl.collectives.reduction import Route
+from hpc_fl.collectives.factory import Route
 from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import Codec
 from hpc_fl.ddp.codecs import CodecLike, resolve_codec

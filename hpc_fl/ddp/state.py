@@ -16,9 +16,10 @@ from hpc_fl.ddp.gather import averaged, gathered
 from hpc_fl.ddp.hook import Hook
 from hpc_fl.ddp.optimizers import CORRECTABLE, CORRECTED, UNCORRECTED, OptimizerLike, resolve_optimizers
 from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.exchange.upgrade import upgrade_guards
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
-from hpc_fl.optimizers.upgrade import upgrade_guards, upgrade_method
+from hpc_fl.optimizers.upgrade import upgrade_method
 
 
 class CompressionState:

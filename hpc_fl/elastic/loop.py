@@ -18,9 +18,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import Final
 
 from hpc_fl.checkpoint.store import Snapshot
+from hpc_fl.comm.membership_protocol import STORE_LOST
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.elastic.failures import Failures
@@ -29,9 +29,6 @@ from hpc_fl.elastic.replicas import Replicas
 from hpc_fl.errors import DeadRanksError, TransportError, listed
 
 logger = logging.getLogger(__name__)
-
-STORE_LOST: Final = "the loss of the store"
-"""The reason for the stop of a run whose workers have all lost the store."""
 
 
 class NewcomersWaitError(DeadRanksError):

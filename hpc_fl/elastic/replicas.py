@@ -32,17 +32,13 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import COMMITS, SHARED_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.state import PartyStates
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION, Ledger
 from hpc_fl.elastic.commit import Choice, Commit, Content, Part, buddies, choose
 from hpc_fl.elastic.membership.base import Generation
 from hpc_fl.elastic.tensor_messages import TensorMessage, exchange_tensors
 
 logger = logging.getLogger(__name__)
 
-REPLICATION: Final = "replication"
-"""The ledger's kind for the bytes of commits."""
-RECOVERY: Final = "recovery"
-"""The ledger's kind for the bytes of a recovery, and of the round that a fault has cut short."""
 
 _memcmp: Final = ctypes.CDLL(None).memcmp
 _memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t

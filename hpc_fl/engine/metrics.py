@@ -20,9 +20,8 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.scores import ROUND_COSTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config.modes import Mode
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION, Ledger
 from hpc_fl.core.telemetry.spans import PHASES, Spans
-from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from hpc_fl.collectives import Compressed, Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
+from hpc_fl.collectives.factory import compressed_part
 from hpc_fl.collectives.node_sum import with_whole_residual
-from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.phases import Phases
 from hpc_fl.core.multidevice import place_like

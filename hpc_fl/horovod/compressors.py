@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hpc_fl.collectives.cost import Candidate, choose_codec
+from hpc_fl.collectives.factory import Route
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, QTopK, TopK
 from hpc_fl.compression.defaults import HOROVOD, HOROVOD_BLOCK

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.collectives.reduction import Route
+from hpc_fl.collectives.factory import Route
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.transport import Transport

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.collectives.factory import Route
 from hpc_fl.collectives.intranode import SharedBuffers, make_shared_buffers
-from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import FP16, Codec
 from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.combine import SMALL, Average, Max, Min, ReduceOptions, Sum, allreduce_into

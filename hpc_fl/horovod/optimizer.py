@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.errors import few
+from hpc_fl.exchange.upgrade import upgrade_guards
 from hpc_fl.horovod.checkpoint import COMPRESSION, CORRECTED, METHOD, SavedResiduals, saved_compression
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding, refuse_name
@@ -23,7 +24,7 @@ from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
 from hpc_fl.optimizers.buckets.bucket import layout_of
 from hpc_fl.optimizers.delay_compensation import is_supported, require_supported
 from hpc_fl.optimizers.method import Method
-from hpc_fl.optimizers.upgrade import upgrade_guards, upgrade_method
+from hpc_fl.optimizers.upgrade import upgrade_method
 from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 

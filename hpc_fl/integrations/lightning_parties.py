@@ -14,7 +14,7 @@ from torch import Tensor
 from torch import distributed as dist
 from torch.utils.data import DistributedSampler
 
-from hpc_fl.comm.launch.mpirun import in_step_of_srun
+from hpc_fl.comm.launch.allocation import in_step_of_srun
 from hpc_fl.comm.launchers import launched, sized_launch
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.lightning_metrics import confine_metrics

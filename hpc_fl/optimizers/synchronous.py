@@ -14,12 +14,13 @@ from torch import Tensor
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.collective import Reduced
+from hpc_fl.collectives.factory import Route
 from hpc_fl.collectives.node_link import warn_of_small_saving
-from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
 from hpc_fl.compression.registry import named_codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import ConfigError
+from hpc_fl.exchange.upgrade import upgrade_guards
 from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.delay_compensation import (
     DelayCompensation,
@@ -36,7 +37,6 @@ from hpc_fl.optimizers.saved_state import (
     tensor_faults,
 )
 from hpc_fl.optimizers.step_guard import StepGuard, can_diverge, guard_faults
-from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 _HALVED: Final = b"/"

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
@@ -228,3 +229,18 @@ def _read(path: Path) -> str:
         return path.read_text().strip()
     except OSError:
         return ""
+
+
+def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -> torch.device:
+    """Return where to check and trace the unsplit module before it is split over ``device`` and others.
+
+    That is the CPU if tensor parallelism is to divide a tensor that, with its gradient, takes more than half
+    of the model or of the device's free memory.
+    """
+    tensors = named_tensors(module).values()
+    if not is_sharded or any(map(is_lazy, tensors)):
+        return device
+    sizes = [
+        tensor.numel() * tensor.element_size() * (2 if tensor.requires_grad else 1) for tensor in tensors
+    ]
+    return torch.device("cpu") if 2 * max(sizes, default=0) > min(sum(sizes), free_bytes(device)) else device

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import hpc_fl
 from hpc_fl import horovod as hvd
 from hpc_fl import optimizers
-from hpc_fl.collectives.reduction import reduction
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import QSGD, Identity, OneBit, TopK
 from hpc_fl.gossip.topology import ring

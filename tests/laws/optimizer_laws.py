@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor, nn
 
-from hpc_fl.collectives.reduction import reduction
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity, OneBit

@@ -43,7 +43,7 @@ ON_IPV6 = """
 import json, os, socket
 import numpy as np
 import torch.distributed as dist
-from hpc_fl.collectives.reduction import transport_of
+from hpc_fl.collectives.factory import transport_of
 from hpc_fl.comm import runtime
 
 def address_of(transport):

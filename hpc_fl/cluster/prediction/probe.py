@@ -15,10 +15,10 @@ from hpc_fl.cluster.prediction.round_clock import RoundClock
 from hpc_fl.cluster.prediction.step import describe_step
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import CANDIDATES
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.collectives.probe import bandwidths, kernels, latencies
-from hpc_fl.collectives.reduction import reduction
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.runtime import available_cores

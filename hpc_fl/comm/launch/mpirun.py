@@ -6,7 +6,6 @@ Only the standard library is imported, because every run pays for the launcher's
 
 import atexit
 import itertools
-import math
 import os
 import re
 import shutil
@@ -22,6 +21,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from types import FrameType
 from typing import Final
 
+from hpc_fl.comm.launch.allocation import available_cores, in_step_of_srun
 from hpc_fl.comm.launch.horovodrun import HorovodrunOptions
 from hpc_fl.comm.launch.hosts import require_plain_hostfile
 from hpc_fl.comm.launch.job import MpirunJob
@@ -45,47 +45,11 @@ _HOSTFILE_VARIABLES: Final = (
 """Variables that name other hosts to mpirun, besides Slurm's."""
 _HYDRA_CHOICE: Final = re.compile(r"--?g?env(all|none|list)")
 """The options with which the user chooses the variables that MPICH forwards."""
-_SLURM_RESERVED_STEPS: Final = 0xFFFFFFF0
-"""The first of Slurm's reserved step ids, which denote the batch script or the shell of salloc."""
 _GPU_BINDING: Final = ("SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND")
 _TASKS_PER_GPU: Final = ("SLURM_NTASKS_PER_GPU", "SLURM_NTASKS_PER_TRES", "SLURM_TRES_BIND")
-_QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
 _SESSIONS: Final = "PRTE_MCA_prte_tmpdir_base"
 """The variable that sets the parent of mpirun's session directory on each machine."""
 _starts: Final = itertools.count()
-
-
-def _quota_cores(path: Path = _QUOTA) -> int | None:
-    """Return the cgroup v2 CPU quota in cores, rounded up, or None if there is none."""
-    try:
-        quota, period = path.read_text().split()
-    except OSError, ValueError:
-        return None
-    return None if quota == "max" else max(1, math.ceil(int(quota) / int(period)))
-
-
-def available_cores() -> int:
-    """Return the number of usable cores: the minimum of the CPU affinity, cgroup quota and Slurm's share.
-
-    Slurm's share (SLURM_CPUS_ON_NODE) matters on clusters that do not bind processes (TaskPlugin=task/none).
-
-    Raises:
-        ConfigError: On another system than Linux.
-    """
-    if not hasattr(os, "sched_getaffinity"):
-        raise ConfigError(
-            f"hpc_fl needs Linux, and this system is {sys.platform}. Run it in a container or a virtual "
-            "machine."
-        )
-    slurm = os.environ.get("SLURM_CPUS_ON_NODE", "")
-    limits = [len(os.sched_getaffinity(0)), _quota_cores(), int(slurm) if slurm.isdecimal() else None]
-    return max(1, min(limit for limit in limits if limit is not None))
-
-
-def in_step_of_srun() -> bool:
-    """Return whether this process runs inside an srun job step, which includes an interactive shell."""
-    step = os.environ.get("SLURM_STEP_ID", "")
-    return step.isdecimal() and int(step) < _SLURM_RESERVED_STEPS
 
 
 def find_mpirun() -> Path:

@@ -1,6 +1,12 @@
 """Count of the bytes that one rank sends, by kind of traffic."""
 
 import threading
+from typing import Final
+
+REPLICATION: Final = "replication"
+"""The ledger's kind for the bytes of commits."""
+RECOVERY: Final = "recovery"
+"""The ledger's kind for the bytes of a recovery, and of the round that a fault has cut short."""
 
 
 class Ledger:

@@ -26,9 +26,9 @@ from hpc_fl.config.elastic import Elastic
 from hpc_fl.config.schema import CheckpointSection
 from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
+from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION
 from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
-from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.placed_model import PlacedModel

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 import torch
 
-from hpc_fl.collectives.reduction import compressed_part
+from hpc_fl.collectives.factory import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES

@@ -10,10 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import RECOVERY, Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict
-from hpc_fl.elastic.replicas import RECOVERY
 from hpc_fl.elastic.rescue import COMMIT
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.checkpoints import UNSAVED

@@ -11,8 +11,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import RECORDS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.jsonl import CHUNK_BYTES, JsonlSink, chunks_of, replace_lines
-from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
+from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION, Ledger
 from hpc_fl.engine.callbacks.base import Callback
 
 

@@ -19,7 +19,7 @@ from hpc_fl.engine.rounds.placement import model_placement, optimizer_placement
 from hpc_fl.engine.rounds.registry import Placement, RoundState, StateRegistry
 from hpc_fl.engine.rounds.rollback import HostBackup
 from hpc_fl.exchange import Exchange, ExchangeResult, Transforms
-from hpc_fl.optimizers.upgrade import upgrade_guards
+from hpc_fl.exchange.upgrade import upgrade_guards
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.own_models import OwnTest

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.launch.job_notes import job_asks_to_stop, note_phase, note_run
+from hpc_fl.comm.membership_protocol import STORE_LOST
 from hpc_fl.comm.runtime import StopSignals
-from hpc_fl.elastic.loop import STORE_LOST
 from hpc_fl.engine.round_clock import OTHER_RANK, TIME_LIMIT
 from hpc_fl.engine.rundir import newest_run
 from hpc_fl.engine.session.request import Request

@@ -12,10 +12,10 @@ from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import Checks, CollectiveCall, Placement
 from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.factory import Route, open_reduction, reduction_class, wants_two_levels
 from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes
-from hpc_fl.collectives.reduction import Route, open_reduction, reduction_class, wants_two_levels
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import SERVER
 from hpc_fl.comm.phases import Phases, complete

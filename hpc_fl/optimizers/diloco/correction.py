@@ -21,9 +21,9 @@ from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.oscillation import OscillationGuard
+from hpc_fl.exchange.upgrade import upgrade_guards
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.local_work import LocalWork
-from hpc_fl.optimizers.upgrade import upgrade_guards
 from hpc_fl.strategies import FedAvgM, Strategy
 from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay, momentum_of
 from hpc_fl.training.context import Round

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from hpc_fl.collectives.reduction import Ranks, Route
+from hpc_fl.collectives.factory import Ranks, Route
 from hpc_fl.compression import Codec
 from hpc_fl.compression.registry import named_codec
 from hpc_fl.compression.specs import Spec

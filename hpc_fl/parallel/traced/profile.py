@@ -8,14 +8,12 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.forward import Arguments
 from hpc_fl.core.multidevice import parts_of as shards_of
 from hpc_fl.core.multidevice.layers import split_rows
 from hpc_fl.core.slots import named_tensors, named_weights
 from hpc_fl.models.deferred import make_room, materialize
-from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.traced.batch_sizes import known_trace
 from hpc_fl.parallel.traced.capture import Capture
 from hpc_fl.parallel.traced.cut import Layer, StageGraph, compile_stages
@@ -61,21 +59,6 @@ class Cost:
         )
         timed = replace(self, forward=self.forward * factor, backward=self.backward * factor)
         return replace(timed, kept=kept, given=given, kept_by_shard=tuple(by_shard))
-
-
-def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -> torch.device:
-    """Return where to check and trace the unsplit module before it is split over ``device`` and others.
-
-    That is the CPU if tensor parallelism is to divide a tensor that, with its gradient, takes more than half
-    of the model or of the device's free memory.
-    """
-    tensors = named_tensors(module).values()
-    if not is_sharded or any(map(is_lazy, tensors)):
-        return device
-    sizes = [
-        tensor.numel() * tensor.element_size() * (2 if tensor.requires_grad else 1) for tensor in tensors
-    ]
-    return torch.device("cpu") if 2 * max(sizes, default=0) > min(sum(sizes), free_bytes(device)) else device
 
 
 def measure_layers(

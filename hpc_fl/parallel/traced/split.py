@@ -22,6 +22,7 @@ from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident
 from hpc_fl.models.hub_kernels import disable_hub_kernels
+from hpc_fl.parallel.capacity import planning_device
 from hpc_fl.parallel.options import BatchDim, Checkpointing, PipelineOptions
 from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import retried_without_residents, room_for_residents
@@ -40,7 +41,6 @@ from hpc_fl.parallel.traced.pipeline import Pipeline
 from hpc_fl.parallel.traced.placement import place_tensors
 from hpc_fl.parallel.traced.plan import Plan
 from hpc_fl.parallel.traced.planner import make_plan
-from hpc_fl.parallel.traced.profile import planning_device
 from hpc_fl.parallel.traced.randomness import seeded
 from hpc_fl.parallel.traced.remote import RankDispatcher
 from hpc_fl.parallel.traced.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.collectives.reduction import DenseFirst, reduction
+from hpc_fl.collectives.factory import DenseFirst, reduction
 from hpc_fl.collectives.sharded import sharded_bytes
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport

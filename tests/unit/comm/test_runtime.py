@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpc_fl.comm.launch import mpirun
+from hpc_fl.comm.launch import allocation
 from hpc_fl.comm.runtime import Launch, StopSignals, available_cores, guard, launched, set_threads, start
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.errors import ConfigError, DataError, TransportError
@@ -64,20 +64,20 @@ def test_ranks_that_mpi_does_not_see_are_an_error(monkeypatch: pytest.MonkeyPatc
 def test_available_cores_is_the_minimum_of_all_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 1 <= available_cores() <= len(os.sched_getaffinity(0))
     monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(64)))
-    monkeypatch.setattr(mpirun, "_quota_cores", lambda: None)
+    monkeypatch.setattr(allocation, "_quota_cores", lambda: None)
     assert available_cores() == 64
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "6")
     assert available_cores() == 6
-    monkeypatch.setattr(mpirun, "_quota_cores", lambda: 2)
+    monkeypatch.setattr(allocation, "_quota_cores", lambda: 2)
     assert available_cores() == 2
 
 
 @pytest.mark.parametrize(("text", "wanted"), [("max 100000", None), ("250000 100000", 3), ("1000 100000", 1)])
 def test_the_cgroup_quota_is_rounded_up_to_cores(tmp_path: Path, text: str, wanted: int | None) -> None:
     file = tmp_path / "cpu.max"
-    assert mpirun._quota_cores(file) is None
+    assert allocation._quota_cores(file) is None
     file.write_text(text)
-    assert mpirun._quota_cores(file) == wanted
+    assert allocation._quota_cores(file) == wanted
 
 
 def test_threads_are_shared_by_ranks_on_the_same_cores(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,9 +14,9 @@ from hpc_fl.cli.reconnect import arguments_with
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.elastic import Elastic
 from hpc_fl.core.telemetry.events import RunFinished
+from hpc_fl.core.telemetry.ledger import REPLICATION
 from hpc_fl.core.telemetry.totals import Totals, outcome_table
 from hpc_fl.data import from_torch
-from hpc_fl.elastic.replicas import REPLICATION
 from hpc_fl.engine.advice.notices import ReplicationWatch
 from hpc_fl.engine.session import train
 from hpc_fl.engine.session.session import Session

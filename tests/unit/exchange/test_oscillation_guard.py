@@ -6,7 +6,7 @@ import torch
 from hpc_fl.core.multidevice.tensor import from_parts
 from hpc_fl.exchange import oscillation
 from hpc_fl.exchange.oscillation import OscillationGuard
-from hpc_fl.optimizers.upgrade import upgrade_guards
+from hpc_fl.exchange.upgrade import upgrade_guards
 
 GROWING = [1.05**round_ for round_ in range(40)]
 

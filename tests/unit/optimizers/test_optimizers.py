@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from hpc_fl.collectives.agreement import RECORD_BYTES
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.collectives.reduction import reduction
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.collectives.sharded import sharded_bytes
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.compression import QSGD, Codec, Identity, OneBit, TopK

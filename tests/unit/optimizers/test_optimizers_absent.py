@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.collectives.reduction import reduction
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import BF16, Codec, LowRank, OneBit, TopK
 from hpc_fl.core.flat import FlatModel

@@ -12,7 +12,7 @@ from laws.optimizer_laws import WARMUP, run, set_up
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from hpc_fl.collectives.reduction import reduction
+from hpc_fl.collectives.factory import reduction
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import Codec, Identity, OneBit
 from hpc_fl.core.flat import FlatModel

@@ -13,8 +13,8 @@ from torch import Tensor
 from hpc_fl import collectives, compression, exchange
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
+from hpc_fl.collectives.factory import REDUCTIONS
 from hpc_fl.collectives.node_sum import NodeSumCompression
-from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare

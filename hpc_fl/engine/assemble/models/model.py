@@ -67,7 +67,7 @@ from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.models.state.preserve import ModuleState
 from hpc_fl.models.validation import require_no_device_map
-from hpc_fl.parallel.traced.profile import planning_device
+from hpc_fl.parallel.capacity import planning_device
 from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.training.seeding import Stream
 
