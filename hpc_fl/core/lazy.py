@@ -16,16 +16,16 @@ def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[
     """
 
     def find(name: str) -> Any:
-        if name.startswith("__") or name not in (homes := _homes(package)):
+        if name.startswith("__") or name not in (homes := lazy_homes(package)):
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(homes[name]), name)
 
-    return find, lambda: sorted({*vars(sys.modules[package]), *_homes(package)})
+    return find, lambda: sorted({*vars(sys.modules[package]), *lazy_homes(package)})
 
 
 @cache
-def _homes(package: str) -> dict[str, str]:
-    """Map each name that the package imports inside a top-level ``if`` to the module that it comes from."""
+def lazy_homes(package: str) -> dict[str, str]:
+    """Map each name that a module imports inside a top-level ``if`` to the module that it comes from."""
     return {
         alias.name: line.module
         for block in ast.parse(getsource(sys.modules[package])).body

@@ -40,7 +40,7 @@ _INT32: Final = 0.99 * 2**31
 
 
 def _noise_of(exchange: Exchange) -> Noise:
-    if (noise := exchange.transforms.noise) is None:
+    if (noise := exchange.transforms.find(Noise)) is None:
         raise ValueError(f"{type(exchange).__name__} needs a Noise transform, but got none.")
     return noise
 

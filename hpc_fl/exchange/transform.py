@@ -8,9 +8,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from hpc_fl.core.flat import STATISTICS
-from hpc_fl.privacy.adaptive_clip import AdaptiveClip
-from hpc_fl.privacy.clip import SummedClipCounts
-from hpc_fl.privacy.noise import Noise
+from hpc_fl.privacy.stateful import AdaptiveTransform, CountingTransform
 from hpc_fl.training.context import Round, with_round
 
 
@@ -45,10 +43,9 @@ class Transforms:
         """Whether a transform changes the model even in a round in which no update counted."""
         return any(getattr(step, "always", False) for step in self._steps)
 
-    @property
-    def noise(self) -> Noise | None:
-        """The transform that adds party-level noise, if there is one."""
-        return next((step for step in self._steps if isinstance(step, Noise)), None)
+    def find[T](self, kind: type[T]) -> T | None:
+        """Return the first transform of a class, if there is one."""
+        return next((step for step in self._steps if isinstance(step, kind)), None)
 
     def serve(self, round_: Round) -> None:
         """Tell the transforms which round is running."""
@@ -75,13 +72,13 @@ class Transforms:
     def adapt(self) -> None:
         """End a round that has no aggregate, as under gossip: adaptive norms move (collective)."""
         for step in self._steps:
-            if isinstance(step, AdaptiveClip):
+            if isinstance(step, AdaptiveTransform):
                 step.adapt()
 
     def discard(self) -> None:
         """End a round whose updates were refused, without learning from them."""
         for step in self._steps:
-            if isinstance(step, AdaptiveClip | SummedClipCounts):
+            if isinstance(step, CountingTransform):
                 step.discard()
 
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:

@@ -11,7 +11,6 @@ from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_tabl
 from hpc_fl.parallel.traced.plan import Plan
 from hpc_fl.parallel.traced.schedule import TaskKind, Timeline
 from hpc_fl.parallel.traced.split import Split
-from hpc_fl.parallel.untraced import UntracedPlan
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -75,20 +74,6 @@ def table(plan: Plan) -> Table:
             format_seconds(sum(cost.forward for cost in layers)),
             format_seconds(sum(cost.backward for cost in layers)),
             format_bytes(layers[-1].given),
-        )
-    return rows
-
-
-def untraced_table(plan: UntracedPlan) -> Table:
-    """Return a table with one row per stage of a split without a trace."""
-    rows = plain_table("stage", "device", "layers", "weights", "memory", words=3)
-    for number, layers in enumerate(plan.stages):
-        rows.add_row(
-            str(number),
-            str(plan.device_of(number)),
-            " to ".join(dict.fromkeys(layer.name for layer in (*layers[:1], *layers[-1:]))),
-            format_bytes(sum(plan.sizes[name].nbytes for name in plan.tensors[number])),
-            format_bytes(plan.peak(layers)),
         )
     return rows
 

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.clip import clip_rows
+from hpc_fl.privacy.stateful import AdaptiveTransform
 
 AddUp = Callable[[float, float], float]
 """Sums a number over the ranks and adds noise with the given standard deviation (collective)."""
@@ -25,7 +26,7 @@ _PARTIES_PER_STD: Final = 20
 
 
 @dataclass(eq=False)
-class AdaptiveClip:
+class AdaptiveClip(AdaptiveTransform):
     """Clips each party's update, and moves the norm until a share ``quantile`` of the updates is shorter.
 
     Each party votes +1/2 if its update was within the norm and -1/2 if it was clipped. A non-finite update

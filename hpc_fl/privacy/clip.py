@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.privacy.stateful import CountingTransform
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ class Clip:
 
 
 @dataclass(frozen=True)
-class SummedClipCounts:
+class SummedClipCounts(CountingTransform):
     """A transform that publishes only the number of clipped updates over all ranks, and changes no update.
 
     Attributes:
