@@ -195,7 +195,7 @@ def plan(
     from hpc_fl.engine.advice.header import describe_codec
     from hpc_fl.engine.advice.memory import MemoryPlan
     from hpc_fl.engine.advice.residuals import residual_advice
-    from hpc_fl.parallel.traced.split import host_memory_warning
+    from hpc_fl.parallel.capacity import host_memory_warning
 
     memory = MemoryPlan(load(settings), ranks)
     console = terminal(highlight=False)

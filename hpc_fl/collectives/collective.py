@@ -13,6 +13,7 @@ from torch import Tensor
 
 from hpc_fl.comm import exits
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError, TransportTimeout
 
 
@@ -221,3 +222,6 @@ class Reduction(ABC):
         number = self._calls if round_ is None else round_
         self._calls = number + 1
         return number
+
+
+MakeCollective = Callable[[Transport, Ledger], Collective]

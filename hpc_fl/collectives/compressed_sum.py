@@ -1,6 +1,5 @@
 """Reductions that use a dense allreduce, on the buffers themselves or on the payloads of a linear codec."""
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
@@ -9,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.collectives.call import CollectiveCall
-from hpc_fl.collectives.collective import Collective, Reduced
+from hpc_fl.collectives.collective import Collective, MakeCollective, Reduced
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce, floats
 from hpc_fl.collectives.dense.auto import AutoDense
@@ -26,13 +25,9 @@ from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.staging import on_host, uses_nccl
-from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
-from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
-
-MakeCollective = Callable[[Transport, Ledger], Collective]
 
 
 @dataclass(eq=False)

@@ -10,12 +10,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntFlag
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
 
 from hpc_fl.core.state import flatten_state, substate
+
+UNREPORTED: Final = "unreported recovery"
+"""The key, in a commit's metadata, of a recovery that no committed round has recorded yet."""
+SENT: Final = "bytes sent"
+"""The key, in a commit's metadata, of the bytes that all ranks have sent so far."""
 
 
 class _CommitCopy(NamedTuple):

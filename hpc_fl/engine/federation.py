@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.config.modes import Mode
 from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.core.telemetry.events import Recorder, RoundPassed
 from hpc_fl.engine.assemble import RunContext
@@ -99,7 +100,7 @@ class Federation:
         self.callbacks = CallbackGroup([*configured, *rounds.callbacks.members, *callbacks])
         self.callbacks.register_state(rounds.registry)
         self.barrier: str | None = ""
-        if isinstance(rounds, GossipRounds) and context.transport.size > 1:
+        if context.config.mode is Mode.GOSSIP and context.transport.size > 1:
             self.barrier = why_barrier(context, self.callbacks.members)
         self._ranks_meet_every_round = self.barrier is not None
         self._clock = RoundClock(context.world, context.config.checkpoint.seconds)
@@ -284,7 +285,7 @@ class Federation:
     @property
     def privacy(self) -> PrivacyCallback | None:
         """The privacy accountant, or None for a run without noise."""
-        return self.callbacks.find(PrivacyCallback)
+        return self.callbacks.find(PrivacyCallback) if is_private(self._config) else None
 
     @property
     def audit(self) -> Audit | None:

@@ -381,3 +381,16 @@ class Exchange(ABC):
 
     def restore_shared(self, state: State) -> None:  # noqa: B027 - most exchanges have no such state
         """Load a result of :meth:`shared_state`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProtectedResult(ExchangeResult):
+    """The result of an exchange, with the form in which this rank's updates left it.
+
+    Attributes:
+        form: "masked", "encrypted" or "in the clear".
+        noisy: Whether this rank added noise to its updates before it sent them.
+    """
+
+    form: str = "in the clear"
+    noisy: bool = False

@@ -21,9 +21,9 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import OPENED_SUMS
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, ProtectedResult, Updates
 from hpc_fl.exchange.outbox import RoundTotals, gather_party_ids, gather_round_totals
-from hpc_fl.exchange.secure import ProtectedResult, SumExchange, parties_needed
+from hpc_fl.exchange.secure import SumExchange, parties_needed
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.mechanism import ClippedSum, GaussianMechanism
 from hpc_fl.privacy.noise import Noise

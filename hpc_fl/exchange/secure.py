@@ -17,7 +17,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from itertools import compress
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -29,35 +29,19 @@ from hpc_fl.compression.arrays import all_finite
 from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, ProtectedResult, Updates
 from hpc_fl.exchange.outbox import Outbox, RoundTotals, gather_party_ids, gather_round_totals
 from hpc_fl.exchange.shared_indices import SharedIndices
-from hpc_fl.privacy.opened import MIN_SECURE_PARTIES, Claim, OpenedSums
+from hpc_fl.privacy.opened import MIN_SECURE_PARTIES, UPDATES_SUM, Claim, OpenedSums
 from hpc_fl.training.context import Round
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
 
-UPDATES_SUM: Final = "updates"
-"""The purpose under which the sums of a round's updates are recorded."""
-
 
 def parties_needed(threshold: float, cohort: int, fewest: int = MIN_SECURE_PARTIES) -> int:
     """Return how many parties of a cohort must contribute before their sum may be revealed."""
     return max(fewest, ceil(threshold * cohort))
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProtectedResult(ExchangeResult):
-    """The result of an exchange, with the form in which this rank's updates left it.
-
-    Attributes:
-        form: "masked", "encrypted" or "in the clear".
-        noisy: Whether this rank added noise to its updates before it sent them.
-    """
-
-    form: str = "in the clear"
-    noisy: bool = False
 
 
 @dataclass(eq=False)

@@ -244,3 +244,11 @@ def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -
         tensor.numel() * tensor.element_size() * (2 if tensor.requires_grad else 1) for tensor in tensors
     ]
     return torch.device("cpu") if 2 * max(sizes, default=0) > min(sum(sizes), free_bytes(device)) else device
+
+
+def host_memory_warning(reason: str) -> str:
+    """Return the warning for a model factory that could not be built layer by layer."""
+    return (
+        f"the model could not be built layer by layer ({reason}), so each rank built all of it in host "
+        "memory before splitting it"
+    )

@@ -32,6 +32,8 @@ MIN_SECURE_PARTIES: Final = 3
 """The fewest parties in a secure sum. Of two, each could compute the other's update."""
 MIN_SECURE_SITES: Final = 3
 """The fewest sites in secure aggregation. Of two, each could compute the other's values."""
+UPDATES_SUM: Final = "updates"
+"""The purpose under which the sums of a round's updates are recorded."""
 
 Shapes = Mapping[str, tuple[int, ...]]
 

@@ -11,14 +11,7 @@ if TYPE_CHECKING:
     from hpc_fl.strategies.admm import ADMM
     from hpc_fl.strategies.adpsgd import ADPSGD
     from hpc_fl.strategies.d2 import D2
-    from hpc_fl.strategies.decentralised import (
-        MODEL,
-        Decentralised,
-        LocalWorkResult,
-        Own,
-        buffers_of,
-        schedule_of,
-    )
+    from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, buffers_of
     from hpc_fl.strategies.diloco import DiLoCo
     from hpc_fl.strategies.distil import Distil
     from hpc_fl.strategies.ditto import Ditto
@@ -38,6 +31,7 @@ if TYPE_CHECKING:
     from hpc_fl.strategies.noloco import NoLoCo
     from hpc_fl.strategies.quasi_global import QuasiGlobal
     from hpc_fl.strategies.scaffold import Scaffold
+    from hpc_fl.strategies.schedule import schedule_of
     from hpc_fl.strategies.sgp import SGP
     from hpc_fl.strategies.strategy import Strategy
 

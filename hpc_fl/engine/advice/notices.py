@@ -44,7 +44,7 @@ from hpc_fl.errors import few
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.gossip.training import LEAST_MIXING, warnings_of
 from hpc_fl.models.frozen_norms import held_norms
-from hpc_fl.parallel.traced.split import host_memory_warning
+from hpc_fl.parallel.capacity import host_memory_warning
 from hpc_fl.strategies import DiLoCo, FedAvg, Strategy
 from hpc_fl.training.evaluation.scores import Scores
 from hpc_fl.training.executors.batched import VmapExecutor

@@ -7,7 +7,6 @@ from hpc_fl.core.lazy import lazy_exports
 if TYPE_CHECKING:
     from hpc_fl.engine.assemble.context import RunContext, make_context
     from hpc_fl.engine.assemble.data.reading import make_dataset, read_data
-    from hpc_fl.engine.assemble.exchanges.exchange import EXCHANGES
     from hpc_fl.engine.assemble.models.model import make_model
     from hpc_fl.engine.assemble.rounds import make_rounds
     from hpc_fl.engine.parties.parties import make_partition
@@ -16,7 +15,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "COHORTS",
-    "EXCHANGES",
     "RunContext",
     "make_context",
     "make_dataset",

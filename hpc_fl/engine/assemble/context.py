@@ -381,14 +381,16 @@ def _with_training(
     algorithm = placed.algorithm
     record = PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
-    schedule = make_schedule(
-        placed.config,
-        algorithm.decentralised,
-        transport,
-        parties.placement,
-        parties.node_names,
-        resumed=placed.before.resumed,
-    )
+    schedule = None
+    if placed.config.exchange.topology is not None:
+        schedule = make_schedule(
+            placed.config,
+            algorithm.decentralised,
+            transport,
+            parties.placement,
+            parties.node_names,
+            resumed=placed.before.resumed,
+        )
     # Record each reason for which no epsilon holds in this run.
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)

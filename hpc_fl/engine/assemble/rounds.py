@@ -102,7 +102,8 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         rounds.registry.expect_party_state("function")
     if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
-    if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
+    drawn = context.drawn
+    if is_private(context.config) and isinstance(drawn, SecretCohort) and drawn.rate is None:
         attributes = context.executors.attributes
         if attributes is not None and attributes.keeps != "nothing":
             rounds.registry.expect_party_state("attributes")
@@ -111,7 +112,9 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     # Add the callbacks that act inside a round.
     if (guard := context.executors.guard) is not None:
         rounds.is_private = True
-        reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
+        reset = (
+            cast(GossipRounds, rounds).reset_params if context.config.mode is Mode.GOSSIP else lambda: None
+        )
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
     # This is the noise that the codec causes, and not that of differential privacy.
@@ -222,8 +225,10 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     # Collect the arguments that only some runs have.
     arguments: dict[str, Any] = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
-    if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
-        arguments["local_models"] = exchange.encoders["update"]
+    if config.exchange.own_elements and isinstance(exchange, PayloadExchange):
+        encoder = exchange.encoders["update"]
+        if isinstance(encoder, PersonalSparsifier):
+            arguments["local_models"] = encoder
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
     if context.algorithm.starts_ahead:

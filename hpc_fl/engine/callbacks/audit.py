@@ -11,7 +11,7 @@ from hpc_fl.comm.gate.traffic import form_of_updates
 from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.exchange.secure import ProtectedResult
+from hpc_fl.exchange.exchange import ProtectedResult
 from hpc_fl.privacy.record import PrivacyRecord
 
 

@@ -8,20 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from hpc_fl.core.telemetry.ledger import RECOVERY, Ledger
 from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.elastic.commit import SENT, UNREPORTED
 from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict
 from hpc_fl.elastic.rescue import COMMIT
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.errors import DeadRanksError
-
-UNREPORTED: Final = "unreported recovery"
-"""The key, in a commit's metadata, of a recovery that no committed round has recorded yet."""
-SENT: Final = "bytes sent"
-"""The key, in a commit's metadata, of the bytes that all ranks have sent so far."""
 
 
 @dataclass(eq=False)

@@ -1,12 +1,17 @@
 """The training modes: rounds with a global model, streaming, gossip and vertical federated learning."""
 
-from hpc_fl.engine.rounds.deadline import RoundDeadline
-from hpc_fl.engine.rounds.global_model import GlobalModelRounds
-from hpc_fl.engine.rounds.gossip import GossipRounds
-from hpc_fl.engine.rounds.registry import RoundState
-from hpc_fl.engine.rounds.rounds import Rounds
-from hpc_fl.engine.rounds.streaming import StreamingRounds
-from hpc_fl.engine.rounds.vertical import VerticalRounds
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_fl.engine.rounds.deadline import RoundDeadline
+    from hpc_fl.engine.rounds.global_model import GlobalModelRounds
+    from hpc_fl.engine.rounds.gossip import GossipRounds
+    from hpc_fl.engine.rounds.registry import RoundState
+    from hpc_fl.engine.rounds.rounds import Rounds
+    from hpc_fl.engine.rounds.streaming import StreamingRounds
+    from hpc_fl.engine.rounds.vertical import VerticalRounds
 
 __all__ = [
     "GlobalModelRounds",
@@ -17,3 +22,5 @@ __all__ = [
     "StreamingRounds",
     "VerticalRounds",
 ]
+
+__getattr__, __dir__ = lazy_exports(__name__)

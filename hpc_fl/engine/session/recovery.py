@@ -23,13 +23,13 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset
-from hpc_fl.elastic.commit import Commit
+from hpc_fl.elastic.commit import UNREPORTED, Commit
 from hpc_fl.elastic.loop import Attempt
 from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.rescue import read_checkpoint, read_rescues
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.callbacks.commits import UNREPORTED, RoundCommits
+from hpc_fl.engine.callbacks.commits import RoundCommits
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
 from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.engine.rounds import Rounds

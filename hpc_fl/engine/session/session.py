@@ -39,6 +39,7 @@ from hpc_fl.core.telemetry.run_warnings import begin_keeping
 from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
+from hpc_fl.elastic.commit import SENT
 from hpc_fl.elastic.rescue import remove_rescues
 from hpc_fl.engine.advice.header import describe_run, header_of
 from hpc_fl.engine.advice.link_saving import warn_of_full_link
@@ -54,7 +55,6 @@ from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
-from hpc_fl.engine.callbacks.commits import SENT
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores, stored_initial_scores
 from hpc_fl.engine.federation import Federation
@@ -93,7 +93,7 @@ from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import HpcFlError, few
 from hpc_fl.models.cnn import without_fast_layout
 from hpc_fl.models.frozen_norms import release_norms
-from hpc_fl.parallel.untraced import remove_hooks
+from hpc_fl.parallel.untraced.pinning import remove_hooks
 from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric

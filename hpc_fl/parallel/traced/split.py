@@ -22,7 +22,7 @@ from hpc_fl.errors import ModelError, TraceError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred, drop_residents, keep_resident
 from hpc_fl.models.hub_kernels import disable_hub_kernels
-from hpc_fl.parallel.capacity import planning_device
+from hpc_fl.parallel.capacity import host_memory_warning, planning_device
 from hpc_fl.parallel.options import BatchDim, Checkpointing, PipelineOptions
 from hpc_fl.parallel.peer_copies import require_peer_copies
 from hpc_fl.parallel.residents import retried_without_residents, room_for_residents
@@ -374,14 +374,6 @@ class Split:
             ownership.send_tied_weights()
         else:
             ownership.broadcast(name for name, param in self.module.named_parameters() if param.requires_grad)
-
-
-def host_memory_warning(reason: str) -> str:
-    """Return the warning for a model factory that could not be built layer by layer."""
-    return (
-        f"the model could not be built layer by layer ({reason}), so each rank built all of it in host "
-        "memory before splitting it"
-    )
 
 
 def _for_training(module: nn.Module) -> nn.Module:

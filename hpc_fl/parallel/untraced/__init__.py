@@ -10,7 +10,15 @@ The GPUs take turns, so this saves memory and no time.
   their stages.
 """
 
-from hpc_fl.parallel.untraced.plan import UntracedPlan, make_untraced_plan
-from hpc_fl.parallel.untraced.split import UntracedSplit, remove_hooks
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_fl.parallel.untraced.pinning import remove_hooks
+    from hpc_fl.parallel.untraced.plan import UntracedPlan, make_untraced_plan
+    from hpc_fl.parallel.untraced.split import UntracedSplit
 
 __all__ = ["UntracedPlan", "UntracedSplit", "make_untraced_plan", "remove_hooks"]
+
+__getattr__, __dir__ = lazy_exports(__name__)

@@ -1,18 +1,24 @@
 """Keep ``model.to(gpu)`` from gathering a split model, or a copy of it, on one GPU.
 
-Training loops and frameworks make that call as a matter of course.
+Training loops and frameworks make that call as a matter of course. At the end of every run,
+:func:`remove_hooks` takes these pins and any other hooks of a split off the model.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from hpc_fl.core.slots import named_tensors
+
+HANDLES: Final = "_hpc_fl_split_hooks"
+"""The attribute with a module's hook handles. A copy of the module gets handles for its own hooks."""
+DEVICE_MAP: Final = "hf_device_map"
+"""The attribute by which transformers and Accelerate know that they must not move or replicate a model."""
 
 
 def pin_layers(module: nn.Module, layers: Iterable[nn.Module], places: Mapping[str, torch.device]) -> None:
@@ -66,3 +72,13 @@ class _PinnedApply:
             return convert(tensor)
 
         return type(layer)._apply(layer, convert_in_place, recurse)
+
+
+def remove_hooks(module: nn.Module) -> None:
+    """Remove the hooks and attributes that a split without a trace has added to a module or its original."""
+    for layer in module.modules():
+        if (handles := vars(layer).pop(HANDLES, None)) is not None:
+            vars(layer).pop(DEVICE_MAP, None)
+            unpin_layer(layer)
+            for handle in handles:
+                handle.remove()

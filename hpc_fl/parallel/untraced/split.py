@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, wraps
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,14 +15,9 @@ from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.core.slots import Slot, UnsplitShare, named_tensors
 from hpc_fl.models.compiled import disable_compilation_of, outside_compiled_code
 from hpc_fl.models.deferred import move_attributes, place_tensor, stop_lending
-from hpc_fl.parallel.untraced.pinning import pin_layers, unpin_layer
+from hpc_fl.parallel.untraced.pinning import DEVICE_MAP, HANDLES, pin_layers, remove_hooks
 from hpc_fl.parallel.untraced.plan import UntracedPlan
 from hpc_fl.parallel.untraced.turns import Turns
-
-_HANDLES: Final = "_hpc_fl_split_hooks"
-"""The attribute with a module's hook handles. A copy of the module gets handles for its own hooks."""
-_DEVICE_MAP: Final = "hf_device_map"
-"""The attribute by which transformers and Accelerate know that they must not move or replicate a model."""
 
 
 class UntracedSplit(UnsplitShare):
@@ -74,7 +69,7 @@ class UntracedSplit(UnsplitShare):
             anchor = None if is_container else Slot(layer, next(iter(named_tensors(layer))))
             enter = _Hook(Turns.enter, turns, anchor)
             leave = _Hook(Turns.leave, turns)
-            vars(layer)[_HANDLES] = (
+            vars(layer)[HANDLES] = (
                 layer.register_forward_pre_hook(enter, prepend=True, with_kwargs=True),
                 layer.register_forward_hook(leave, always_call=True),
             )
@@ -96,7 +91,7 @@ class UntracedSplit(UnsplitShare):
 
         # With this attribute, generate() of an encoder-decoder model needs Accelerate, as Trainer does.
         if find_spec("accelerate") is not None:
-            vars(module)[_DEVICE_MAP] = {
+            vars(module)[DEVICE_MAP] = {
                 layer.name: _as_in_device_map(self.plan.device_of(stage))
                 for stage, layers in enumerate(self.plan.stages)
                 for layer in layers
@@ -139,16 +134,6 @@ class _Hook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Hook, self._given
-
-
-def remove_hooks(module: nn.Module) -> None:
-    """Remove the hooks and attributes that a split without a trace has added to a module or its original."""
-    for layer in module.modules():
-        if (handles := vars(layer).pop(_HANDLES, None)) is not None:
-            vars(layer).pop(_DEVICE_MAP, None)
-            unpin_layer(layer)
-            for handle in handles:
-                handle.remove()
 
 
 def _hooked_modules(

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from pydantic import BaseModel
 
+from hpc_fl.collectives.factory import REDUCTIONS
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config, dump_config, load_config, make_config
 from hpc_fl.config.exchange import ExchangeSection, GossipSection
@@ -273,7 +274,7 @@ def test_every_named_component_has_an_implementation() -> None:
     methods = get_args(GossipSection.model_fields["method"].annotation)
     assert set(methods) == {"auto", "dense", "lookahead", *MIXERS, *RULES}
     collectives = get_args(ExchangeSection.model_fields["collective"].annotation)
-    assert set(collectives) == {"auto", *assemble.EXCHANGES}
+    assert set(collectives) == {"auto", "allgather", *REDUCTIONS}
 
 
 ON_BY_DEFAULT = {

@@ -1,65 +1,28 @@
-"""Builds the exchange of a run that has a global model: its codec, error feedback, collective and rule."""
+"""Builds the exchange of a run that has a global model, by its collective and its privacy."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from torch import Tensor
 
-from hpc_fl import collectives, compression, exchange
-from hpc_fl.collectives.compressed_sum import MakeCollective
-from hpc_fl.collectives.dense.auto import ALGORITHMS
-from hpc_fl.collectives.factory import REDUCTIONS
-from hpc_fl.collectives.node_sum import NodeSumCompression
-from hpc_fl.collectives.sparse.quantised import QuantisedSum
-from hpc_fl.comm.control import allgather_integers
+from hpc_fl.collectives import Sharded, reduction
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
-from hpc_fl.compression import Codec
-from hpc_fl.compression.four_bits import short_name
-from hpc_fl.compression.host_codec import HostCodec
-from hpc_fl.config.codecs import CustomCodec
-from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
-from hpc_fl.engine.assemble.exchanges.codec import make_codec
+from hpc_fl.engine.assemble.exchanges.compressed import make_payload_exchange, make_reduced_exchange
+from hpc_fl.engine.assemble.exchanges.dense import DENSE, make_dense_exchange
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
-from hpc_fl.engine.plan.paired import damping_of, retained_residual
-from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.engine.plan.paired import damping_of
 from hpc_fl.exchange import Exchange
-from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
-from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
+from hpc_fl.exchange.exact_rows import ExactRows
 from hpc_fl.strategies.delay import momentum_of
-
-_UNCOMPRESSED: Final = (STATISTICS, EXACT_ROWS)
-
-
-def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
-    """Return the codec with or without error feedback, as configured.
-
-    Raises:
-        ConfigError: If the options of error feedback do not fit the codec.
-    """
-    if section.own_elements:
-        if streams:  # Streaming rounds hold the parties' models themselves.
-            return exchange.Plain(codec)
-        return PersonalSparsifier(codec) if section.codec.own_elements else LocalResidualSparsifier(codec)
-    if not uses_feedback(section, codec):
-        return exchange.Plain(codec)
-    options = section.error_feedback
-    try:
-        return compression.ErrorFeedback(codec, **options.model_dump(exclude={"enabled", "local"}))
-    except CodecError as error:
-        name = short_name(codec)
-        raise ConfigError(f"exchange.error_feedback with exchange.codec: {name}: {error}") from error
 
 
 def make_exchange(context: ExchangeContext) -> Exchange:
@@ -110,7 +73,12 @@ def make_exchange(context: ExchangeContext) -> Exchange:
         options["failing"] = config.attack.parties
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
-    build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
+    if config.comm.servers or config.exchange.carrier not in ("dense", "allgather"):
+        build = make_reduced_exchange
+    elif config.exchange.carrier == "allgather":
+        build = make_payload_exchange
+    else:
+        build = make_dense_exchange
     plain = partial(build, context)
     if config.exchange.secure is not None or config.exchange.noise is not None:
         float_sum = partial(_float_sum, context)
@@ -137,137 +105,6 @@ def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:
     return {"lookahead": lookahead, "guard": guard}
 
 
-def _dense(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
-    """Build the exchange that sums float32 updates with an allreduce."""
-    collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
-    dense_exchange = exchange.DenseExchange(context.transport, collective, **options)
-    if isinstance(collective, collectives.AutoDense):
-        collective.choice(dense_exchange.length)  # This measures now rather than in the first round.
-    return dense_exchange
-
-
-def _payloads(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
-    """Build the exchange that gathers each party's encoded update on every rank."""
-    config = context.config
-    codec = make_codec(context)
-    encoders: dict[str, exchange.Encoder] = {}
-    for name in options["lengths"]:
-        if name in _UNCOMPRESSED:
-            encoders[name] = exchange.Plain(compression.Identity())
-        else:
-            encoders[name] = make_encoder(config.exchange, codec, streams=config.streams)
-
-    return exchange.PayloadExchange(
-        context.transport,
-        encoders,
-        collectives.Allgather(context.transport, context.ledger),
-        aggregator=make_aggregator(config, context.algorithm.strategy),
-        statistics=make_statistics_rule(config),
-        **options,
-    )
-
-
-def _reduced(context: ExchangeContext, options: dict[str, Any]) -> Exchange:
-    """Build the exchange that sums each rank's updates first, and encodes only these sums."""
-    codec = make_codec(context)
-    if isinstance(context.config.exchange.codec, CustomCodec):
-        _require_collective(context.config.exchange, codec)
-    _require_levels(context)
-
-    # Paired buffers are accumulated by both the parties and the server, as in SCAFFOLD, so the parties must
-    # account for the codec's error. A single rank encodes nothing, and so has no error.
-    paired = context.algorithm.paired if context.transport.size > 1 else ()
-    retained = 1.0
-    if paired:
-        inspected = context.algorithm.inspect_codec(context.segments, context.config.seed)
-        retained = retained_residual(context.config, inspected, context.segments)
-    reductions: dict[str, collectives.Reduction] = {}
-    for name in options["lengths"]:
-        if name in _UNCOMPRESSED:
-            reductions[name] = _plain_sum(context)
-        else:
-            reductions[name] = _reduction(codec, context, paired=name in paired)
-
-    partly_retained = paired if retained < 1 else ()
-    return exchange.ReducedExchange(
-        context.transport,
-        reductions,
-        context.ledger,
-        hosted=context.hosted,
-        paired=paired,
-        retained=dict.fromkeys(partly_retained, retained),
-        **options,
-    )
-
-
-def _require_levels(context: ExchangeContext) -> None:
-    """Raise :class:`ConfigError` if two levels are set, but a node's residual would be misplaced or lost."""
-    config = context.config
-    got = "exchange.levels: got 2"
-    if config.exchange.levels == 1:
-        return
-    if context.algorithm.paired:
-        raise ConfigError(
-            f"{got}, but with this strategy and cohort, parties must account for the compression error of "
-            "their own rank's message. Remove exchange.levels."
-        )
-    if not all(allgather_integers(context.transport, len(context.hosted))[:, 0]):
-        raise ConfigError(
-            f"{got}, but some ranks host no party with which their part of the residual could be saved. "
-            "Start fewer ranks, or remove exchange.levels."
-        )
-
-
-def _require_collective(section: ExchangeSection, codec: Codec) -> None:
-    """Raise :class:`ConfigError` unless a user's codec supports the configured reduction."""
-    declared = getattr(codec, "carried_by", ())  # A duck-typed codec may declare nothing.
-    # The other reductions need the codec itself, and not its adapter for host copies.
-    usable = [name for name in declared if name == "sharded" or not isinstance(codec, HostCodec)]
-    supported = [name for name in usable if name in section.codec.spec.carried_by and name != "allgather"]
-    if section.carrier not in supported:
-        raise ConfigError(
-            f"exchange.collective: got {section.carrier!r} with exchange.codec: {short_name(section.codec)}, "
-            f"expected {' or '.join((*supported, 'allgather'))}"
-        )
-
-
-def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> collectives.Reduction:
-    """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
-    section = context.config.exchange
-    servers = context.config.comm.servers
-    options = section.sparse.model_dump() if section.carrier == "sparse" else {}
-    if options:
-        options["scheme"] = sparse_scheme(section)
-    if servers:
-        options = {"collective": collectives.Sharded, "servers": servers}
-    elif section.carrier == "sparse" and QuantisedSum.carries(codec):
-        options = {"collective": QuantisedSum}
-    elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
-        # For 16-bit codecs this sends as many bytes as the ring, and has a residual.
-        options = {"collective": collectives.Sharded}
-    options["deferred"] = context.is_lean
-    options["levels"] = section.levels
-    options["decay"] = 1.0 if paired else section.error_feedback.decay
-
-    feedback = uses_feedback(section, codec) or (paired and section.compresses)
-    compressed = collectives.reduction(
-        context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
-    )
-    if isinstance(compressed, NodeSumCompression):
-        compressed.saves_slice = True
-    if not section.warmup:
-        return compressed
-    return collectives.DenseFirst(_plain_sum(context), compressed, section.warmup)
-
-
-def _plain_sum(context: ExchangeContext) -> collectives.Compressed:
-    """Build a float32 sum by the configured dense algorithm."""
-    dense = DENSE[context.config.dense_algorithm]
-    return collectives.reduction(
-        context.transport, feedback=False, mean=False, ledger=context.ledger, dense=dense
-    )
-
-
 def _float_sum(context: ExchangeContext) -> SumOverRanks:
     """Return an in-place float32 sum over the ranks, through the servers if there are any."""
     transport = context.transport
@@ -275,8 +112,8 @@ def _float_sum(context: ExchangeContext) -> SumOverRanks:
     servers = context.config.comm.servers
     if not servers:
         return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
-    sharded = collectives.reduction(
-        transport, feedback=False, mean=False, ledger=ledger, collective=collectives.Sharded, servers=servers
+    sharded = reduction(
+        transport, feedback=False, mean=False, ledger=ledger, collective=Sharded, servers=servers
     )
 
     def add(values: Tensor) -> None:
@@ -284,18 +121,3 @@ def _float_sum(context: ExchangeContext) -> SumOverRanks:
         sharded.allreduce(values, float(is_worker))
 
     return add
-
-
-DENSE: Final[dict[str, MakeCollective]] = {
-    **ALGORITHMS,
-    "auto": collectives.AutoDense,
-    "mpi": collectives.DenseAllreduce,
-}
-"""The float32 allreduce of each dense algorithm."""
-
-EXCHANGES: Final[dict[str, Callable[[ExchangeContext, dict[str, Any]], Exchange]]] = {
-    **dict.fromkeys(REDUCTIONS, _reduced),
-    "dense": _dense,
-    "allgather": _payloads,
-}
-"""The builder of the exchange for each collective."""

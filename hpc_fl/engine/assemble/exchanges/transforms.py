@@ -17,9 +17,9 @@ from hpc_fl.engine.plan.components import component
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.exchange.robust.attack import NanAttack
-from hpc_fl.exchange.secure import UPDATES_SUM
 from hpc_fl.privacy.clip import SummedClipCounts
 from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.opened import UPDATES_SUM
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
 from hpc_fl.privacy.sampling import SecretCohort

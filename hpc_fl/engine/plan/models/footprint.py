@@ -363,8 +363,10 @@ class RunBuffers:
     def _per_sample_gradients(self) -> float:
         """Count the gradients that DP-SGD computes together, and their clipped sum."""
         training = self.config.training
+        if training.dp is None:
+            return 0
         together = samples_at_once(self._elements)
-        return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
+        return 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
         """Count the most copies that the strategy, pruning or the exchange needs for a moment in a round."""

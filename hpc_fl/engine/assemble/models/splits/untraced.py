@@ -21,10 +21,10 @@ from hpc_fl.engine.trials.changing_frozen import with_changing_frozen
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.models.state.undo import trial
-from hpc_fl.parallel import display
 from hpc_fl.parallel.options import PipelineOptions
 from hpc_fl.parallel.room import agreed_ends, room_of_stages
 from hpc_fl.parallel.untraced import UntracedPlan, UntracedSplit, make_untraced_plan
+from hpc_fl.parallel.untraced.display import untraced_table
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward, default_backward
 
@@ -61,7 +61,7 @@ class PlannedUntraced:
 
     def report(self) -> Iterator[str | Table]:
         yield f"\n{self.describe()}\n"
-        yield display.untraced_table(self.plan)
+        yield untraced_table(self.plan)
 
     def require_fit(self, rank: int, world: Transport) -> None:
         self.plan.require_fit(self.task.built.module, world)
