@@ -21,6 +21,7 @@ from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.core.telemetry.events import Recorder, RoundPassed
+from hpc_fl.engine.addons import gossip_addon, privacy_addon
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
 from hpc_fl.engine.assemble.training.own_models import judges_by_own_models
@@ -28,18 +29,15 @@ from hpc_fl.engine.callbacks.audit import AuditLogging
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
-from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.decision import Decision
 from hpc_fl.engine.evaluations import RoundEvaluations
-from hpc_fl.engine.meetings import Meetings, why_barrier
 from hpc_fl.engine.metrics import Measurement, RoundRecords, make_records
 from hpc_fl.engine.outcome import Outcome
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.reporter import RoundReporter
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds import Rounds
-from hpc_fl.engine.rounds.gossip import GossipRounds, LocalRound
 from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
 from hpc_fl.engine.rounds.rounds import FinishedRound, TrainedRound, with_agreed_stop
 from hpc_fl.engine.run_control import RunControl
@@ -101,7 +99,7 @@ class Federation:
         self.callbacks.register_state(rounds.registry)
         self.barrier: str | None = ""
         if context.config.mode is Mode.GOSSIP and context.transport.size > 1:
-            self.barrier = why_barrier(context, self.callbacks.members)
+            self.barrier = gossip_addon.why_barrier(context, self.callbacks.members)
         self._ranks_meet_every_round = self.barrier is not None
         self._clock = RoundClock(context.world, context.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
@@ -212,7 +210,9 @@ class Federation:
         if self._ranks_meet_every_round:
             yield self._train_timed_round
             return
-        meetings = Meetings(self._transport, signals, self.round, self._config.comm.timeout, self._clock)
+        meetings = gossip_addon.Meetings(
+            self._transport, signals, self.round, self._config.comm.timeout, self._clock
+        )
         with meetings.open():
             yield partial(self._train_until_meeting, meetings, signals)
 
@@ -221,11 +221,11 @@ class Federation:
             cohort, mixed = self.train_round()
         return cohort, replace(mixed, buffers={})  # Holding the aggregate could cost a copy of it.
 
-    def _train_until_meeting(self, meetings: Meetings, signals: StopSignals) -> TrainedRound:
+    def _train_until_meeting(self, meetings: gossip_addon.Meetings, signals: StopSignals) -> TrainedRound:
         """Run gossip rounds until the ranks meet. Record all but the last, and return its result."""
-        assert isinstance(self.rounds, GossipRounds)
+        assert isinstance(self.rounds, gossip_addon.GossipRounds)
         first = self.round
-        local: list[LocalRound] = []
+        local: list[gossip_addon.LocalRound] = []
         measured: list[Measurement] = []
         failed = 0  # The rounds in a row in which all of this rank's updates were excluded.
         while True:
@@ -283,9 +283,9 @@ class Federation:
         return self.rounds.params
 
     @property
-    def privacy(self) -> PrivacyCallback | None:
+    def privacy(self) -> privacy_addon.PrivacyCallback | None:
         """The privacy accountant, or None for a run without noise."""
-        return self.callbacks.find(PrivacyCallback) if is_private(self._config) else None
+        return self.callbacks.find(privacy_addon.PrivacyCallback) if is_private(self._config) else None
 
     @property
     def audit(self) -> Audit | None:

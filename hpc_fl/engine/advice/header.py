@@ -9,12 +9,12 @@ import torch
 from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
+from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.training.loss import loss_name
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import few
-from hpc_fl.gossip.topology import Schedule
 from hpc_fl.training.executors.loop import LoopExecutor
 
 
@@ -102,7 +102,7 @@ def describe_codec(algorithm: Algorithm, *, brief: bool = False) -> str:
     return f"{name} ({'; '.join(remarks)})" if remarks else name
 
 
-def _describe_topology(schedule: Schedule, config: Config) -> str:
+def _describe_topology(schedule: gossip_addon.Schedule, config: Config) -> str:
     if config.exchange.compresses:  # The gap bounds only uncompressed mixing.
         return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g})"
     rounds = schedule.rounds_to_consensus()

@@ -15,7 +15,6 @@ from typing import Final
 
 import torch
 
-from hpc_fl.collectives.node_link import MOST_SHARE, NodeLink, has_known_saving
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.compression import Codec
@@ -24,6 +23,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.load import apply_overrides
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
 from hpc_fl.engine.plan.components import build_codec
@@ -59,7 +59,7 @@ def warn_of_full_link(context: RunContext) -> None:
         return
 
     device = model.device if len(model.devices) == 1 else torch.device("cpu")
-    link = replace(NodeLink.of(transport, device), per_node=max(node_sizes))
+    link = replace(compression_addon.NodeLink.of(transport, device), per_node=max(node_sizes))
     text = _Estimate(context, link, equal_nodes=len(node_sizes) == 1).warning()
     if text and context.world.rank == 0:
         print_and_log(__name__, logging.WARNING, f"warning: {text}")
@@ -70,16 +70,16 @@ class _Estimate:
     """The bytes on the fullest node's link, for the run's configuration and for variants of it."""
 
     context: RunContext
-    link: NodeLink
+    link: compression_addon.NodeLink
     equal_nodes: bool
 
     def warning(self) -> str:
         """Return the warning, or "" if the codec saves enough or only the data decide what it saves."""
         config = self.context.config
-        if not has_known_saving(self._codec(config)):
+        if not compression_addon.has_known_saving(self._codec(config)):
             return ""
         share = self._share(config)
-        if share <= MOST_SHARE:
+        if share <= compression_addon.MOST_SHARE:
             return ""
         baseline = "a dense ring's" if self._replaces_ring(config) else "the uncompressed bytes"
         return (
@@ -95,7 +95,7 @@ class _Estimate:
                 share = self._share(apply_overrides(self.context.config.tree(), settings))
             except ConfigError:  # The run's other options rule these settings out.
                 continue
-            if share <= MOST_SHARE:
+            if share <= compression_addon.MOST_SHARE:
                 caveat = " Its result then depends on where the ranks run." if _TWO_LEVELS in settings else ""
                 return f"A run that starts with {' '.join(settings)} sends about {share:.0%}.{caveat}"
         return "Use a codec with smaller payloads, or none."

@@ -25,6 +25,7 @@ from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
 from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.addons import pipeline_addon, untraced_addon
 from hpc_fl.engine.advice.disk import disk_space
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
@@ -44,8 +45,6 @@ from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
-from hpc_fl.parallel.traced.plan import Plan
-from hpc_fl.parallel.untraced import UntracedPlan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.training.evaluation.measure import BATCH_BYTES
 from hpc_fl.training.objectives.objective import mean_loss
@@ -149,7 +148,7 @@ class MemoryPlan:
         return plan_split(task, self.buffers.footprint(), world=solo())
 
     @property
-    def stages(self) -> Plan | UntracedPlan:
+    def stages(self) -> pipeline_addon.Plan | untraced_addon.UntracedPlan:
         """The division of the model into stages."""
         return self.split.plan
 

@@ -29,11 +29,11 @@ from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
 from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION
 from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.placed_model import PlacedModel
 from hpc_fl.engine.plan.algorithm import Algorithm
-from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.engine.plan.models.devices import why_unsharded
 from hpc_fl.engine.plan.stable_rate import rate_notices
 from hpc_fl.engine.plan.training.function import keeps_metrics_private
@@ -42,7 +42,6 @@ from hpc_fl.engine.trials.forward import TrialResult
 from hpc_fl.engine.trials.probabilities import class_dims
 from hpc_fl.errors import few
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.gossip.training import LEAST_MIXING, warnings_of
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.capacity import host_memory_warning
 from hpc_fl.strategies import DiLoCo, FedAvg, Strategy
@@ -240,10 +239,10 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
     yield from context.schedule.notes
     algorithm = context.algorithm
     codec = algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
-    run, choice = choose_gossip(
+    run, choice = gossip_addon.choose_gossip(
         context.config, algorithm.decentralised, codec, context.model.shared, context.schedule
     )
-    for text in warnings_of(run, choice, measures_mixing=True):
+    for text in gossip_addon.warnings_of(run, choice, measures_mixing=True):
         yield f"warning: {text}"
     if exchange.method == "squeeze":
         yield (
@@ -366,7 +365,7 @@ class MixingWatch:
         if self._has_warned or len(self._shares) < _MEASUREMENTS or "loss" not in record:
             return
         share = fmean(self._shares)
-        if share < LEAST_MIXING and (symptom := _disagreement(record)):
+        if share < gossip_addon.LEAST_MIXING and (symptom := _disagreement(record)):
             self._has_warned = True
             yield Notice(
                 f"warning: the parties' own models hardly mix: {symptom}. Gossip ({describe_gossip(record)}) "

@@ -34,6 +34,7 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.reading import read_data
@@ -64,7 +65,6 @@ from hpc_fl.engine.plan.data.site_division import require_no_other_division, wit
 from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.engine.plan.stable_rate import with_stable_rate
-from hpc_fl.engine.plan.topology import make_schedule
 from hpc_fl.engine.plan.training.ambiguity import require_one_reading
 from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.plan.training.function import evaluation_function, local_function, why_no_epsilon
@@ -74,7 +74,6 @@ from hpc_fl.engine.trials.module import BuiltModule, takes_float64
 from hpc_fl.engine.trials.separable_loss import require_separable_loss
 from hpc_fl.engine.trials.users_loss import with_users_loss
 from hpc_fl.errors import ConfigError, DataError
-from hpc_fl.gossip.topology import Schedule
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.determinism import deterministic_cudnn
@@ -141,7 +140,7 @@ class RunContext:
     executor: Executor
     executor_choice: auto.ExecutorChoice
     own_model: bool
-    schedule: Schedule | None
+    schedule: gossip_addon.Schedule | None
     online: Online
     stages: Stages | None
     spans: Spans
@@ -383,7 +382,7 @@ def _with_training(
     # An unusable graph is reported before the executors are timed, which can take minutes.
     schedule = None
     if placed.config.exchange.topology is not None:
-        schedule = make_schedule(
+        schedule = gossip_addon.make_schedule(
             placed.config,
             algorithm.decentralised,
             transport,

@@ -19,6 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import flatten_whole, undone_before_placement
@@ -28,7 +29,6 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.engine.parties.parties import Parties, require_known_shapes
 from hpc_fl.engine.plan.algorithm import Algorithm, plan_algorithm
-from hpc_fl.engine.plan.auto_codec import measured_choice
 from hpc_fl.engine.plan.collective import passes_through_host
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.engine.plan.data.data_privacy import guards_model
@@ -134,7 +134,7 @@ def place_model(
     counted = with_parties(asked, len(parties.sizes))
     choice = None
     if asked.exchange.codec.name == "auto":
-        choice = measured_choice(counted, built.shared_shapes, declare(world, SPEED))
+        choice = compression_addon.measured_choice(counted, built.shared_shapes, declare(world, SPEED))
     config = with_codec(counted, choice)
     hook = partial(watching_hook, callbacks, transport)
     algorithm = plan_algorithm(config, components, transport.size, built.module, choice, hook)

@@ -16,24 +16,20 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import NOISE_WITHOUT_GUARANTEE
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.callbacks.privacy import PrivacyCallback
-from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.plan.data.data_privacy import guarantee_advice, guards_model
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.models.state.undo import trial
-from hpc_fl.privacy.account import Account, scale_calls, without_sampling
-from hpc_fl.privacy.model_guard import EARLIER_EPSILONS, ModelGuard, OnLeak
 from hpc_fl.privacy.record import Calls, PrivacyRecord
-from hpc_fl.privacy.sampling import SecretCohort
 
 if TYPE_CHECKING:
     from hpc_fl.checkpoint import Snapshot
 
 
-def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | None:
+def make_secret_cohort(config: Config, transport: Transport) -> privacy_addon.SecretCohort | None:
     """Return a secret rule for cohorts if the run samples parties under noise. Every rank must call this.
 
     Raises:
@@ -50,12 +46,12 @@ def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | N
         return None
     # All ranks draw from rank 0's random key, and not from the run's public seed.
     key = broadcast_bytes(declare(transport, SHARED_SETTINGS), secrets.token_bytes(32))
-    return SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
+    return privacy_addon.SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
 
 
 def make_model_guard(
     config: Config, built: BuiltModule, model: FlatModel, record: PrivacyRecord, before: ResumeInfo
-) -> ModelGuard | None:
+) -> privacy_addon.ModelGuard | None:
     """Build the guard of a run with noise, and give it the findings of the trial passes.
 
     Args:
@@ -72,7 +68,7 @@ def make_model_guard(
         return None
     strict = config.training.dp is not None or config.privacy.epsilon is not None
     # If the model stores private rows, the guard either raises an error or withdraws the guarantee.
-    on_leak: OnLeak
+    on_leak: privacy_addon.OnLeak
     if before.unguarded:
         on_leak = "withdraw_earlier"
     elif strict or not _accepts_no_guarantee(config, before):
@@ -81,7 +77,7 @@ def make_model_guard(
         on_leak = "withdraw"
 
     advice = guarantee_advice(config) if config.training.dp is None else ""  # DP-SGD rejects such a model.
-    guard = ModelGuard(model, record, on_leak, built.findings.constants, advice)
+    guard = privacy_addon.ModelGuard(model, record, on_leak, built.findings.constants, advice)
     built.findings.constants = guard.constants
     guard.report(built.findings.leaking)
     return guard
@@ -92,7 +88,9 @@ def _accepts_no_guarantee(config: Config, before: ResumeInfo) -> bool:
 
 
 @contextmanager
-def as_trial(model: FlatModel, guard: ModelGuard | None, *, weights: bool = True) -> Iterator[None]:
+def as_trial(
+    model: FlatModel, guard: privacy_addon.ModelGuard | None, *, weights: bool = True
+) -> Iterator[None]:
     """Surround passes of a placed model with a :func:`trial`. In a run with noise, ``guard`` checks them."""
     with nullcontext() if guard is None else guard.trial(), trial(model.module, weights=weights):
         yield
@@ -113,7 +111,7 @@ def make_privacy_callback(
     worker: str | None = None,
     recovering: bool = False,
     before: ResumeInfo = NEW_RUN,
-) -> PrivacyCallback | None:
+) -> privacy_addon.PrivacyCallback | None:
     """Build the accountant, continued from earlier sessions, or return None for a run without noise.
 
     Every rank must call this, after all users of the mechanism have declared their forecasts.
@@ -144,10 +142,10 @@ def make_privacy_callback(
             "stop ends the run by scores on the parties' own data, which have no noise (remove it)"
         )
     transport = declare(transport, PRIVACY_ACCOUNT)
-    callback = PrivacyCallback(
+    callback = privacy_addon.PrivacyCallback(
         record,
         transport,
-        AccountStore(folder, transport, keeps_files, worker, recovering),
+        privacy_addon.AccountStore(folder, transport, keeps_files, worker, recovering),
         delta=config.privacy.delta,
         budget=config.privacy.epsilon,
         warn=warn,
@@ -164,8 +162,8 @@ def make_privacy_callback(
 
 
 def _earlier_account(
-    config: Config, callback: PrivacyCallback, folder: RunDir, snapshot: Snapshot | None
-) -> Account | None:
+    config: Config, callback: privacy_addon.PrivacyCallback, folder: RunDir, snapshot: Snapshot | None
+) -> privacy_addon.Account | None:
     """Return the account of earlier sessions, or None if the run has not begun."""
     store = callback.store
     stored = store.read(
@@ -187,7 +185,7 @@ def _earlier_account(
             "budget that this run has spent is unknown. Restore the file, or start a new run."
         )
     if account is None:
-        account = Account()
+        account = privacy_addon.Account()
         cost = _cost_in_older_release(config, cost)
         if rounds and missing_noise is None:
             callback.warn(
@@ -205,9 +203,11 @@ def _earlier_account(
     if names := callback.account.names:
         account.renumber(names)
     rounds_in_flight = 1 if rounds > 0 and callback.background else 0
-    account.calls += scale_calls(cost, rounds + rounds_in_flight)
+    account.calls += privacy_addon.scale_calls(cost, rounds + rounds_in_flight)
     account.releases += rounds
-    account.no_bound(reason for reason in callback.account.unbounded if reason.startswith(EARLIER_EPSILONS))
+    account.no_bound(
+        reason for reason in callback.account.unbounded if reason.startswith(privacy_addon.EARLIER_EPSILONS)
+    )
     if missing_noise is not None:
         account.no_bound([f"in earlier rounds, {missing_noise}"])
         callback.warn(
@@ -225,4 +225,6 @@ def _cost_in_older_release(config: Config, cost: Calls) -> Calls:
     size_showed = noise.where == "distributed" and config.cohort.name == "poisson"
     if config.data.online is None and not size_showed:
         return cost
-    return Counter({(group, without_sampling(event)): count for (group, event), count in cost.items()})
+    return Counter(
+        {(group, privacy_addon.without_sampling(event)): count for (group, event), count in cost.items()}
+    )

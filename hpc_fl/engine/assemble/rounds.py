@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 import torch
 
-from hpc_fl.collectives.factory import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
@@ -17,13 +16,13 @@ from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
+from hpc_fl.engine.addons import compression_addon, gossip_addon, privacy_addon, vertical_addon
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
@@ -37,30 +36,22 @@ from hpc_fl.engine.assemble.training.evaluation import (
     make_metrics,
 )
 from hpc_fl.engine.assemble.training.executor import make_executor
-from hpc_fl.engine.assemble.vertical import make_vertical
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.duality_gap import DualityGap
 from hpc_fl.engine.callbacks.evaluation_function import EvaluationRounds
 from hpc_fl.engine.callbacks.freezing import FrozenLayers, UnfrozenLayers
 from hpc_fl.engine.callbacks.group import CallbackGroup
-from hpc_fl.engine.callbacks.model_checks import ModelChecks
-from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.plan.components import make_decentralised, make_strategy
 from hpc_fl.engine.plan.data.data_privacy import is_private
-from hpc_fl.engine.plan.gossip import choose_gossip, recorded_choice, recorded_momentum
 from hpc_fl.engine.plan.models import lean
-from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
-from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
+from hpc_fl.engine.rounds import GlobalModelRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.exchange import Exchange, PayloadExchange, ReducedExchange
-from hpc_fl.exchange.mixing_probe import MixingProbe
-from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
+from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.robust.consensus import RobustConsensusEvaluator
 from hpc_fl.privacy.opened import OpenedSums
-from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.strategies import MODEL, DiLoCo, Distil, Strategy
 from hpc_fl.strategies.dual import Dual
 from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
@@ -103,7 +94,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
     drawn = context.drawn
-    if is_private(context.config) and isinstance(drawn, SecretCohort) and drawn.rate is None:
+    if is_private(context.config) and isinstance(drawn, privacy_addon.SecretCohort) and drawn.rate is None:
         attributes = context.executors.attributes
         if attributes is not None and attributes.keeps != "nothing":
             rounds.registry.expect_party_state("attributes")
@@ -113,9 +104,13 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if (guard := context.executors.guard) is not None:
         rounds.is_private = True
         reset = (
-            cast(GossipRounds, rounds).reset_params if context.config.mode is Mode.GOSSIP else lambda: None
+            cast(gossip_addon.GossipRounds, rounds).reset_params
+            if context.config.mode is Mode.GOSSIP
+            else lambda: None
         )
-        checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
+        checks = privacy_addon.ModelChecks(
+            guard, checks_updates=context.config.training.dp is None, reset_params=reset
+        )
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
     # This is the noise that the codec causes, and not that of differential privacy.
     has_noise = isinstance(rounds, GlobalModelRounds) and _measures_noise(context)
@@ -174,7 +169,7 @@ def _measures_noise(context: RunContext) -> bool:
 
 def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
     if context.config.mode is Mode.VERTICAL:
-        return make_vertical(context, _common_arguments(context, measured))
+        return vertical_addon.make_vertical(context, _common_arguments(context, measured))
     if context.config.mode is Mode.GOSSIP:
         return _gossip(context, measured)
     strategy = make_strategy(context.config)  # A new instance, on which the set-up has left no state.
@@ -225,9 +220,9 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     # Collect the arguments that only some runs have.
     arguments: dict[str, Any] = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
-    if config.exchange.own_elements and isinstance(exchange, PayloadExchange):
+    if config.exchange.own_elements and isinstance(exchange, compression_addon.PayloadExchange):
         encoder = exchange.encoders["update"]
-        if isinstance(encoder, PersonalSparsifier):
+        if isinstance(encoder, compression_addon.PersonalSparsifier):
             arguments["local_models"] = encoder
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
@@ -284,12 +279,12 @@ def _step_ahead_arguments(context: RunContext, exchange: Exchange, *, is_lean: b
     in_place = is_lean and type(context.executor) is LoopExecutor
     if context.config.exchange.levels == 2:  # The ranks of a node must gather their residual equally often.
         in_place = bool(allgather_integers(exchange.transport, int(in_place)).all())
-    assert isinstance(exchange, ReducedExchange)
+    assert isinstance(exchange, compression_addon.ReducedExchange)
     if exchange.guard is not None:
         exchange.guard.growth = _GUARDED_GROWTH
         exchange.guard.is_bounded = False
     return {
-        "ahead_by": compressed_part(exchange.reductions["update"]),
+        "ahead_by": compression_addon.compressed_part(exchange.reductions["update"]),
         "shift": context.algorithm.shift,
         "starts_in_place": in_place,
     }
@@ -302,7 +297,9 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
     if config.exchange.secure is not None and config.data.local:
         every = config.checkpoint.every
         keep = config.checkpoint.keep
-        yield OpenedRounds(opened, present_parties(context), None if every is None else every * keep)
+        yield privacy_addon.OpenedRounds(
+            opened, present_parties(context), None if every is None else every * keep
+        )
     if strategy.sums_updates and allows_absent_sites(config):
         lossless = not config.exchange.compresses
         yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
@@ -315,7 +312,7 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
         yield DualityGap(context.executor, opened, present_parties(context))
 
 
-def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
+def _gossip(context: RunContext, metrics: UserMetrics | None) -> gossip_addon.GossipRounds:
     assert context.schedule is not None
     strategy = make_decentralised(context.config)
     transport = declare(context.transport, PARTY_MODELS)
@@ -323,13 +320,15 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
     with _trying_evaluator(context):
         evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
-    exchange = make_gossip_exchange(exchange_context, strategy, context.schedule)
+    exchange = gossip_addon.make_gossip_exchange(exchange_context, strategy, context.schedule)
     estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
     # Only a method that takes a damped step may mix too little, and needs the probe that measures it.
     takes_full_step = exchange.mixers[MODEL].method in ("dense", "direct", "clipped", "pairwise")
     codec = context.algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
-    run, choice = choose_gossip(context.config, strategy, codec, context.model.shared, context.schedule)
-    return GossipRounds(
+    run, choice = gossip_addon.choose_gossip(
+        context.config, strategy, codec, context.model.shared, context.schedule
+    )
+    return gossip_addon.GossipRounds(
         samples=context.parties.sizes,
         work=context.work,
         strategy=strategy,
@@ -337,9 +336,14 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         evaluator=evaluator,
         own_test=evaluator.own_test,
         initial_scores=evaluator.initial,
-        mean_model=EstimatedMeanModel(evaluator) if estimates else None,
-        choice={**recorded_choice(context.config, strategy, run, choice), **recorded_momentum(run, choice)},
-        probe=None if takes_full_step else MixingProbe(transport, context.ledger, context.parties.placement),
+        mean_model=gossip_addon.EstimatedMeanModel(evaluator) if estimates else None,
+        choice={
+            **gossip_addon.recorded_choice(context.config, strategy, run, choice),
+            **gossip_addon.recorded_momentum(run, choice),
+        },
+        probe=None
+        if takes_full_step
+        else gossip_addon.MixingProbe(transport, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context),
         **_common_arguments(context, metrics),
     )

@@ -15,15 +15,9 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.text_input import decode
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.addons import asynchrony_addon
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, make_executor
-from hpc_fl.engine.rounds.asynchronous.background import BackgroundTrainer
-from hpc_fl.engine.rounds.asynchronous.durations import Durations
-from hpc_fl.engine.rounds.asynchronous.overlap import OverlapScheduler
-from hpc_fl.engine.rounds.asynchronous.push_pull import PushPullExecutor
-from hpc_fl.engine.rounds.asynchronous.realtime import RealTimeScheduler
-from hpc_fl.engine.rounds.asynchronous.repeats import RepeatingExecutor, UpdateMerger
 from hpc_fl.engine.rounds.asynchronous.scheduler import ArrivalScheduler, Scheduler
-from hpc_fl.engine.rounds.asynchronous.virtual_time import VirtualAsynchronous, VirtualSSP, VirtualSynchronous
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies.fedasync import STALENESS_DISCOUNTS
 from hpc_fl.training.cohort import Cohort
@@ -50,13 +44,17 @@ def in_virtual_time(config: Config, cohort: Cohort, sizes: Int64Array, transport
     durations = _durations(config, transport)
     parties = np.flatnonzero(sizes).tolist()
     if config.mode is Mode.VIRTUAL_SSP:
-        return VirtualSSP(parties, durations, _ssp_bound(config), **config.sends_apart)
+        return asynchrony_addon.VirtualSSP(parties, durations, _ssp_bound(config), **config.sends_apart)
     if config.mode is Mode.VIRTUAL_ASYNCHRONOUS:
         concurrency = config.cohort.options().get("size", len(parties))
         buffer = buffer_size(config, len(parties))
-        return VirtualAsynchronous(parties, durations, concurrency, buffer, config.seed, **config.sends_apart)
+        return asynchrony_addon.VirtualAsynchronous(
+            parties, durations, concurrency, buffer, config.seed, **config.sends_apart
+        )
     keep_late = config.mode is Mode.VIRTUAL_LATE_NEXT
-    return VirtualSynchronous(cohort, durations, config.cohort.first, config.cohort.within, keep_late)
+    return asynchrony_addon.VirtualSynchronous(
+        cohort, durations, config.cohort.first, config.cohort.within, keep_late
+    )
 
 
 def make_scheduler(
@@ -87,9 +85,9 @@ def make_scheduler(
         twin_buffers = LocalBuffers(twin)
         twin_executor = _loop(make_executor(context, twin, work, twin_buffers))
         copies = list(zip(model.parameters, twin.parameters, strict=True))
-        trainer = BackgroundTrainer(twin_executor, twin_buffers, buffers, copies)
+        trainer = asynchrony_addon.BackgroundTrainer(twin_executor, twin_buffers, buffers, copies)
         scheduler = (
-            OverlapScheduler(trainer, cohort, context.store.party_ids, config.rounds)
+            asynchrony_addon.OverlapScheduler(trainer, cohort, context.store.party_ids, config.rounds)
             if config.mode is Mode.OVERLAP
             else _real_time(context, trainer, model, work)
         )
@@ -102,15 +100,19 @@ def make_scheduler(
     push = config.sends_apart["push"]
     pull = config.sends_apart["pull"]
     if (merge := _merger(config, model, int(np.count_nonzero(context.sizes)))) is not None:
-        return cohort, cohort, RepeatingExecutor(_loop(executor), cohort, merge)
+        return cohort, cohort, asynchrony_addon.RepeatingExecutor(_loop(executor), cohort, merge)
     if max(push, pull) > 1:
-        return cohort, cohort, PushPullExecutor(_loop(executor), cohort.pulled, push % pull != 0)
+        return (
+            cohort,
+            cohort,
+            asynchrony_addon.PushPullExecutor(_loop(executor), cohort.pulled, push % pull != 0),
+        )
     return cohort, cohort, executor
 
 
 def _real_time(
-    context: ExecutorContext, trainer: BackgroundTrainer, model: FlatModel, work: LocalWork
-) -> RealTimeScheduler:
+    context: ExecutorContext, trainer: asynchrony_addon.BackgroundTrainer, model: FlatModel, work: LocalWork
+) -> asynchrony_addon.RealTimeScheduler:
     config = context.config
     hosted = context.store.party_ids
     transport = declare(context.transport, ARRIVALS)
@@ -126,7 +128,7 @@ def _real_time(
             weights[list(hosted)] = samples_of(context.store, work.loss, hosted)
         transport.allreduce(weights)
     parties = np.flatnonzero(weights).tolist()
-    return RealTimeScheduler(
+    return asynchrony_addon.RealTimeScheduler(
         trainer,
         [party for party in hosted if weights[party]],
         parties,
@@ -163,7 +165,7 @@ def buffer_size(config: Config, parties: int) -> int:
     return int(first or config.strategy.options().get("buffer", 1))
 
 
-def _merger(config: Config, model: FlatModel, parties: int) -> UpdateMerger | None:
+def _merger(config: Config, model: FlatModel, parties: int) -> asynchrony_addon.UpdateMerger | None:
     """Return the merger of a party's updates if the buffer is larger than the number of parties."""
     options = config.strategy.options()
     if options.get("buffer", 1) <= parties:
@@ -174,10 +176,12 @@ def _merger(config: Config, model: FlatModel, parties: int) -> UpdateMerger | No
             "several updates in a round. That does not work with strategy.compensate, pace.push or "
             f"pace.pull. Remove those, or use a buffer of at most {parties}."
         )
-    return UpdateMerger(STALENESS_DISCOUNTS[options.get("staleness", "constant")], model.trainable)
+    return asynchrony_addon.UpdateMerger(
+        STALENESS_DISCOUNTS[options.get("staleness", "constant")], model.trainable
+    )
 
 
-def _durations(config: Config, transport: Transport) -> Durations:
+def _durations(config: Config, transport: Transport) -> asynchrony_addon.Durations:
     section = config.timing
     assert section is not None
     path = section.trace
@@ -186,7 +190,9 @@ def _durations(config: Config, transport: Transport) -> Durations:
     for key, given in lengths.items():
         if given not in (1, config.parties):
             raise ConfigError(f"simulate.{key}: got {given}; expected 1 or {config.parties} (parties)")
-    return Durations(section.periods, config.seed, section.law, section.spread, section.links, trace)
+    return asynchrony_addon.Durations(
+        section.periods, config.seed, section.law, section.spread, section.links, trace
+    )
 
 
 def read_trace(path: Path) -> list[list[float]]:

@@ -18,13 +18,13 @@ from dataclasses import dataclass, field, replace
 
 from torch import nn
 
-from hpc_fl.collectives.cost import CodecChoice
 from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import Segment, personal_names
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.plan.collective import codec_is_idle, uses_feedback
 from hpc_fl.engine.plan.components import Components, build_codec
 from hpc_fl.engine.plan.exact import default_exact, named_exact, padding_rows
@@ -95,7 +95,7 @@ def plan_algorithm(
     components: Components,
     ranks: int,
     module: nn.Module | None = None,
-    choice: CodecChoice | None = None,
+    choice: compression_addon.CodecChoice | None = None,
     watching_hook: Callable[[], str | None] = lambda: None,
 ) -> Algorithm:
     """Decide how a run compresses.

@@ -11,15 +11,17 @@ calls a configuration ``asked`` up to step 3, and ``config`` from step 4 on. ``R
 6. The parties' speeds, the noise of DP-SGD and the executor, once the local work is known.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Any
 
-from hpc_fl.collectives.cost import CodecChoice
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_config, check_party_counts
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.config.section import Section
 from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.plan.collective import preferred_collective
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.errors import ConfigError
@@ -65,7 +67,7 @@ def with_parties(asked: Config, count: int, *, natural: bool = False) -> Config:
     return _with_values(asked, values)
 
 
-def with_codec(counted: Config, choice: CodecChoice | None) -> Config:
+def with_codec(counted: Config, choice: compression_addon.CodecChoice | None) -> Config:
     """Step 4: name the codec that ``auto`` has chosen. Raises ConfigError for an unsuitable party count."""
     keys = {} if choice is None else {"codec": {"name": choice.codec, **choice.options}}
     config = with_exchange(counted, **keys)

@@ -5,6 +5,8 @@ rank applies the same aggregate. The scheduler decides from which model version 
 executor does the local training, and the strategy defines what is sent and how the aggregate is applied.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -16,11 +18,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from hpc_fl.collectives import Compressed
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.core.state import PartyStates
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.engine.rounds.asynchronous.scheduler import Scheduler
 from hpc_fl.engine.rounds.deadline import RoundDeadline
@@ -29,7 +31,6 @@ from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
 from hpc_fl.engine.rounds.rounds import Rounds, TrainedRound
 from hpc_fl.engine.rounds.selection import Selection
-from hpc_fl.engine.rounds.start_ahead import StartAhead, Train
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
@@ -130,7 +131,7 @@ class GlobalModelRounds(Rounds):
     additive: bool = False
     tokens: int = 1
     visits: Visits | None = None
-    ahead_by: Compressed | None = None
+    ahead_by: compression_addon.Compressed | None = None
     shift: Shift = USUAL_SHIFT
     is_lean: bool = False
     starts_in_place: bool = False
@@ -349,7 +350,7 @@ class GlobalModelRounds(Rounds):
         return finished
 
     def _from_start(
-        self, train: Train, local_parties: Sequence[int], round_: int, total: float
+        self, train: compression_addon.Train, local_parties: Sequence[int], round_: int, total: float
     ) -> Iterator[Trained]:
         """Return the parties' training, with step-ahead error feedback if the run has it (collective)."""
         if self.ahead_by is None:
@@ -360,7 +361,7 @@ class GlobalModelRounds(Rounds):
             rank_weight = float(self._weights(round_, local_parties, self.samples[list(local_parties)]).sum())
         # A rank with little weight in this round may hold the residual of heavier parties.
         share = max(rank_weight / (total or 1.0), 1 / self.exchange.transport.size)
-        ahead = StartAhead(
+        ahead = compression_addon.StartAhead(
             reduction=self.ahead_by,
             shift=self.shift,
             strategy=self.strategy,

@@ -17,12 +17,12 @@ from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.functions import search_first
 from hpc_fl.config.load import unpack_sections
 from hpc_fl.data import DataLike
+from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.plan.resolve import with_arguments
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.batch_job import run_in_job
-from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
@@ -136,7 +136,7 @@ def train(
             if not config.elastic.enabled:
                 raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
             exit_if_stopped(request)
-            result = train_with_ticket(request, ticket, signals)
+            result = elastic_addon.train_with_ticket(request, ticket, signals)
         elif join is not None:
             raise ConfigError(
                 "join: a worker that joins gets its ranks from the run. Remove comm and transport."
@@ -154,7 +154,7 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
     if request.config.elastic.enabled:
         exit_if_stopped(request)
         with signals:
-            return train_under_ulfm(request, transport, signals)
+            return elastic_addon.train_under_ulfm(request, transport, signals)
     folder = request.run_dir
     transport = behind_gate(transport, request.config, folder, resume=request.resume)
 

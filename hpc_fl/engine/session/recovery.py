@@ -24,12 +24,11 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset
 from hpc_fl.elastic.commit import UNREPORTED, Commit
-from hpc_fl.elastic.loop import Attempt
 from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.rescue import read_checkpoint, read_rescues
+from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.callbacks.commits import RoundCommits
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
 from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.engine.rounds import Rounds
@@ -49,7 +48,7 @@ class ElasticSession:
         resolved: The configuration of this worker's last session, if it has had one.
     """
 
-    attempt: Attempt
+    attempt: elastic_addon.Attempt
     opened: Dataset | None
     module: KeptModule
     repeated: bool
@@ -228,7 +227,9 @@ class Recovery:
         if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
             self._note(f"from round {rounds_done + 1} on {text}")
 
-    def make_commits(self, context: RunContext, rounds: Rounds, rounds_done: int) -> RoundCommits | None:
+    def make_commits(
+        self, context: RunContext, rounds: Rounds, rounds_done: int
+    ) -> elastic_addon.RoundCommits | None:
         """Report what was recovered, and return the callback that commits an elastic run's rounds."""
         recovery = self._describe(rounds_done)
         if self._elastic is None:
@@ -241,14 +242,14 @@ class Recovery:
         def droppable(name: str) -> bool:
             return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))
 
-        commits = RoundCommits(attempt, context.ledger, context.spans, droppable, recovery)
+        commits = elastic_addon.RoundCommits(attempt, context.ledger, context.spans, droppable, recovery)
         runs_in_main_thread = context.stages is None and not context.config.in_real_time
         if runs_in_main_thread:
             _interrupt_on_break(attempt, context.model.module, commits.require_group)
         return commits
 
 
-def _interrupt_on_break(attempt: Attempt, module: nn.Module, check: Callable[[], None]) -> None:
+def _interrupt_on_break(attempt: elastic_addon.Attempt, module: nn.Module, check: Callable[[], None]) -> None:
     """Make the next forward pass call ``check`` once the generation has ended. Until then it is free."""
     lock = threading.Lock()
     listeners = attempt.membership.on_break

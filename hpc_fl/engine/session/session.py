@@ -41,6 +41,7 @@ from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.commit import SENT
 from hpc_fl.elastic.rescue import remove_rescues
+from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.advice.header import describe_run, header_of
 from hpc_fl.engine.advice.link_saving import warn_of_full_link
 from hpc_fl.engine.advice.notices import cluster_notices, model_notices, run_notices
@@ -58,7 +59,6 @@ from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores, stored_initial_scores
 from hpc_fl.engine.federation import Federation
-from hpc_fl.engine.meetings import barrier_fact
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.outcome import Outcome
 from hpc_fl.engine.parties.parties import Parties
@@ -551,7 +551,7 @@ class Session:
         if self._unreached:
             facts["untrained"] = f"{few(self._unreached)} (the loss does not use that head's output)"
         if self.federation.barrier != "":  # It is empty unless this is gossip among several ranks.
-            facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
+            facts["barrier"] = gossip_addon.barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         monitor = self.federation.monitor if config.evaluate.monitor else None
         self._recorder.emit(

@@ -16,9 +16,9 @@ from hpc_fl.checkpoint.space import require_space
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FOLDERS
 from hpc_fl.core.packed import is_packed
+from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
-from hpc_fl.engine.callbacks.record_copies import RecordCopies
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.recovery import Recovery
@@ -105,11 +105,11 @@ def _further_bytes(context: RunContext, folder: RunDir, ranks: int) -> int:
 
 def open_record_copies(
     storage: Storage, context: RunContext, after_round: int | None, *, recovering: bool
-) -> RecordCopies | None:
+) -> elastic_addon.RecordCopies | None:
     """Return the callback that copies the records, if an elastic run has several folders (collective)."""
     if not context.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
         return None
-    copies = RecordCopies(
+    copies = elastic_addon.RecordCopies(
         context.world, storage.folder.metrics if storage.keeps_files else None, context.ledger
     )
     copies.open(after_round, recovering=recovering)

@@ -15,7 +15,7 @@ from hpc_fl.checkpoint import layout
 from hpc_fl.config import Config
 from hpc_fl.config.values import write_value
 from hpc_fl.data import DataLike, Dataset
-from hpc_fl.elastic.scripts import describe_tensors
+from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import data_reader
 from hpc_fl.engine.assemble.models.model import make_module
@@ -82,7 +82,7 @@ def model_facts(
     # A joiner learns which GPU is free only when it is admitted.
     device = torch.device("cpu") if joins else main_device(config, 0)
     module = make_module(config, opened, device, model, personal=()).module
-    return {"model's layout": describe_tensors(module.state_dict())}
+    return {"model's layout": elastic_addon.describe_tensors(module.state_dict())}
 
 
 def import_for_rank_zero(config: Config) -> None:

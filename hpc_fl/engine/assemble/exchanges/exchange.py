@@ -9,15 +9,13 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from hpc_fl.collectives import Sharded, reduction
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.assemble.exchanges.compressed import make_payload_exchange, make_reduced_exchange
+from hpc_fl.engine.addons import compression_addon, privacy_addon
 from hpc_fl.engine.assemble.exchanges.dense import DENSE, make_dense_exchange
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.plan.paired import damping_of
 from hpc_fl.exchange import Exchange
@@ -74,15 +72,15 @@ def make_exchange(context: ExchangeContext) -> Exchange:
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     if config.comm.servers or config.exchange.carrier not in ("dense", "allgather"):
-        build = make_reduced_exchange
+        build = compression_addon.make_reduced_exchange
     elif config.exchange.carrier == "allgather":
-        build = make_payload_exchange
+        build = compression_addon.make_payload_exchange
     else:
         build = make_dense_exchange
     plain = partial(build, context)
     if config.exchange.secure is not None or config.exchange.noise is not None:
         float_sum = partial(_float_sum, context)
-        return make_private_exchange(context, options, plain=plain, float_sum=float_sum)
+        return privacy_addon.make_private_exchange(context, options, plain=plain, float_sum=float_sum)
     return plain(options | {"transforms": make_transforms(context)})
 
 
@@ -105,15 +103,22 @@ def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:
     return {"lookahead": lookahead, "guard": guard}
 
 
-def _float_sum(context: ExchangeContext) -> SumOverRanks:
+def _float_sum(context: ExchangeContext) -> privacy_addon.SumOverRanks:
     """Return an in-place float32 sum over the ranks, through the servers if there are any."""
     transport = context.transport
     ledger = context.ledger
     servers = context.config.comm.servers
     if not servers:
-        return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
-    sharded = reduction(
-        transport, feedback=False, mean=False, ledger=ledger, collective=Sharded, servers=servers
+        return cast(
+            privacy_addon.SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce
+        )
+    sharded = compression_addon.reduction(
+        transport,
+        feedback=False,
+        mean=False,
+        ledger=ledger,
+        collective=compression_addon.Sharded,
+        servers=servers,
     )
 
     def add(values: Tensor) -> None:

@@ -12,17 +12,15 @@ from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS, OPENED_SUMS
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import AdaptiveClipSection
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.plan.components import component
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.exchange.robust.attack import NanAttack
-from hpc_fl.privacy.clip import SummedClipCounts
-from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.opened import UPDATES_SUM
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
-from hpc_fl.privacy.sampling import SecretCohort
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
@@ -79,7 +77,7 @@ def make_transforms(
         transforms.append(component(transform_section, "exchange.transforms", **arguments, **clip)())
     if hides_counts:
         published = context.counts if context.transport.rank == 0 else Ledger()
-        transforms.append(SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
+        transforms.append(privacy_addon.SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
     return Transforms(transforms)
 
 
@@ -106,7 +104,7 @@ def _check_noise_covers_all(context: ExchangeContext) -> None:
     raise ConfigError(f"exchange.transforms: noise covers only the updates, but {problem}.")
 
 
-def _cohort_for_amplification(context: ExchangeContext) -> SecretCohort | None:
+def _cohort_for_amplification(context: ExchangeContext) -> privacy_addon.SecretCohort | None:
     """Return the rule for cohorts if the exchange and the mode reveal nothing about its draws.
 
     The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
@@ -115,7 +113,7 @@ def _cohort_for_amplification(context: ExchangeContext) -> SecretCohort | None:
     config = context.config
     noise = context.config.exchange.noise
     # Local noise shows the size of the cohort, and a codec's random choices can show its members.
-    if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
+    if not isinstance(cohort, privacy_addon.SecretCohort) or noise is None or noise.where == "local":
         return None
     # The parties of a rank train in turn, so under a deadline one drawn party can make several others late.
     return None if config.mode is Mode.DEADLINE else cohort
@@ -133,7 +131,9 @@ def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, d
     if deviation:  # The standard deviation of the count's noise. Rank 0 adds it, so that all get one result.
         if context.transport.rank == 0:
             norm = float(context.config.parties)
-            mechanism = GaussianMechanism(norm, Event("party", deviation / norm), context.record)
+            mechanism = privacy_addon.GaussianMechanism(
+                norm, Event("party", deviation / norm), context.record
+            )
             total[:] = mechanism.release_sum(total)
         declare(context.transport, OPENED_SUMS).broadcast(total)
     return total.item()

@@ -37,6 +37,7 @@ from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import as_bytes, named_tensors
+from hpc_fl.engine.addons import untraced_addon
 from hpc_fl.engine.assemble.data.reading import empty_batch
 from hpc_fl.engine.plan.components import component, make_strategy, personal_patterns
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
@@ -68,7 +69,6 @@ from hpc_fl.models.hub_kernels import disable_hub_kernels
 from hpc_fl.models.state.preserve import ModuleState
 from hpc_fl.models.validation import require_no_device_map
 from hpc_fl.parallel.capacity import planning_device
-from hpc_fl.parallel.untraced.layers import largest_layer_bytes
 from hpc_fl.training.seeding import Stream
 
 CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
@@ -176,7 +176,7 @@ def make_module(
             hold_frozen_norms(module, exempt=_with_shared_buffers(module, before.tensors))
         keep_resident(module, room or {})
         if deferred and choose_split(config).kind is SplitKind.UNTRACED:
-            start_lending(module, largest_layer_bytes(module, config.parallel.total))
+            start_lending(module, untraced_addon.largest_layer_bytes(module, config.parallel.total))
         if config.calls_model:
             with watching_memory(module) if has_residents(module) else nullcontext():
                 tried = try_module(config, dataset, module, device, before)

@@ -22,6 +22,7 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.run_warnings import recorded
+from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.plan.data.data_privacy import is_private
@@ -31,8 +32,6 @@ from hpc_fl.engine.trials.attributes import parties_share_module
 from hpc_fl.engine.trials.changing_frozen import make_frozen_watch
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
-from hpc_fl.privacy.dp_sgd import PrivateExecutor
-from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.evaluation.measure import Measure
@@ -77,7 +76,7 @@ class ExecutorContext:
     transport: Transport
     ledger: Ledger
     record: PrivacyRecord
-    guard: ModelGuard | None = None
+    guard: privacy_addon.ModelGuard | None = None
     function: LocalFunction | None = None
     party_names: tuple[str, ...] = ()
     accepted: frozenset[str] = frozenset()
@@ -243,7 +242,7 @@ def _gradient_executor(
         require_packages()
         settings = dp_sgd_of(context.config, context.sizes)
         guard = None if context.guard is None else context.guard.for_model(model)
-        return PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
+        return privacy_addon.PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
     if training.executor == VmapExecutor.name:
         try:
             return VmapExecutor(model, store, work)

@@ -11,12 +11,11 @@ from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.plan.components import Components
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.plan.resolve import with_parties
-from hpc_fl.engine.plan.topology import graph_edges
 from hpc_fl.errors import ConfigError
-from hpc_fl.gossip.blocks import with_neighbours_together
 
 
 def place_parties(
@@ -44,10 +43,10 @@ def place_parties(
 
     names = () if before.unnamed_nodes else names
     counted = with_parties(config, len(sizes))
-    edges = list(graph_edges(counted, components.decentralised, names, resumed=before.resumed))
+    edges = list(gossip_addon.graph_edges(counted, components.decentralised, names, resumed=before.resumed))
     # The ranks that share a party's layers each decide with other peers, and must come to one result.
     machines = host_names(transport) if config.parallel.party_ranks == 1 else [""] * ranks
-    return with_neighbours_together(balanced, round_loads(config, sizes), edges, machines)
+    return gossip_addon.with_neighbours_together(balanced, round_loads(config, sizes), edges, machines)
 
 
 def round_loads(config: Config, sizes: Sequence[int] | Int64Array) -> Int64Array:

@@ -24,17 +24,14 @@ from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
+from hpc_fl.engine.addons import gossip_addon, privacy_addon
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.collective import uses_feedback
 from hpc_fl.engine.plan.components import component
-from hpc_fl.engine.plan.gossip import choose_gossip
 from hpc_fl.engine.plan.models import lean
-from hpc_fl.engine.plan.topology import graph_period
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import CodecError, TopologyError
-from hpc_fl.gossip import topology
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.privacy.per_sample import samples_at_once
 from hpc_fl.strategies import MODEL, Own
 from hpc_fl.training.fusion import is_fused_by_default
 from hpc_fl.training.optim import OptimizerSpec
@@ -365,7 +362,7 @@ class RunBuffers:
         training = self.config.training
         if training.dp is None:
             return 0
-        together = samples_at_once(self._elements)
+        together = privacy_addon.samples_at_once(self._elements)
         return 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
@@ -523,7 +520,9 @@ class RunBuffers:
         if self._codec is None or self.config.exchange.method != "choco":
             return self.config.exchange.method
         n = sum(map(prod, self.built.shared_shapes))
-        _, choice = choose_gossip(self.config, self.algorithm.decentralised, self._codec, n, self._schedule)
+        _, choice = gossip_addon.choose_gossip(
+            self.config, self.algorithm.decentralised, self._codec, n, self._schedule
+        )
         return choice.models.method
 
     @cached_property
@@ -535,18 +534,18 @@ class RunBuffers:
             return 1
         if config.parties > _MOST_NODES and (section.name in CHANGING or isinstance(section, Custom)):
             with suppress(TopologyError):  # Building the run reports this with the configuration key.
-                return graph_period(config) or 1
+                return gossip_addon.graph_period(config) or 1
         return self._schedule.period or 1
 
     @cached_property
-    def _schedule(self) -> topology.Schedule:
+    def _schedule(self) -> gossip_addon.topology.Schedule:
         """The run's kind of graph if it changes or is directed. A ring stands for the other kinds."""
         section = self.config.exchange.topology
         if section is not None and section.name in (*CHANGING, *DIRECTED):
             with suppress(TopologyError):  # Building the run reports this with the configuration key.
-                make = component(section, "exchange.topology", topology, seed=self.config.seed)
-                return topology.Schedule(make(min(self.config.parties, _MOST_NODES)))
-        return topology.Schedule(topology.ring(3))
+                make = component(section, "exchange.topology", gossip_addon.topology, seed=self.config.seed)
+                return gossip_addon.topology.Schedule(make(min(self.config.parties, _MOST_NODES)))
+        return gossip_addon.topology.Schedule(gossip_addon.topology.ring(3))
 
     @cached_property
     def _codec(self) -> Codec | None:
