@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
 from typing import Any, Final, cast
 
-from hpc_fl.compression import Codec
-from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression import Codec, Identity
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.compatibility.elastic import rank_per_party_problem
@@ -19,6 +18,7 @@ from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import Segment
 from hpc_fl.core.signatures import signature
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.strategies import DPSGD, Decentralised, DiLoCo, Strategy
@@ -108,6 +108,11 @@ def personal_patterns(config: Config, strategy: Strategy) -> tuple[str, ...]:
     return strategy.personal or config.training.personal
 
 
+def codec_classes(section: CodecSection) -> Mapping[str, type[Codec]]:
+    """Return the classes from which a built-in codec is made, by name. Float32 imports no other codec."""
+    return {Identity.name: Identity} if section.name == Identity.name else compression_addon.CODECS
+
+
 def build_codec(
     section: CodecSection, segments: Sequence[Segment], seed: int, own_codec: Codec | None = None
 ) -> Codec:
@@ -123,7 +128,7 @@ def build_codec(
     with _as_config_error():
         codec: Codec
         if not isinstance(section, Custom):
-            codec = section.make(CODECS, lengths, seed=seed, shapes=shapes)
+            codec = section.make(codec_classes(section), lengths, seed=seed, shapes=shapes)
         elif own_codec is None:
             codec = component(section, "exchange.codec")()
         else:

@@ -8,11 +8,14 @@ import ast
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib import import_module
 from itertools import combinations
 from pathlib import Path
 from typing import Final
 
 import pytest
+
+from hpc_fl.core.lazy import lazy_homes
 
 PACKAGE: Final = Path(__file__).resolve().parents[3] / "hpc_fl"
 LAYERS: Final = (
@@ -36,6 +39,8 @@ LAYER_OF: Final = {unit: number for number, layer in enumerate(LAYERS) for unit 
 NEVER: Final = {("compression", "comm"): "codecs know nothing of ranks"}
 ADD_ONS: Final = {"sites": {"cli"}, "tables": {"cli", "sites"}}
 """The units that may import each add-on. The engine has only the loader in engine/addons."""
+ADD_ON_SUFFIX: Final = "_addon"
+"""Ends the name of each module that lists what the engine uses of a feature."""
 IMPORTABLE_BY_ALL: Final = "errors"
 NOT_INSTALLED: Final = "benchmarks"
 SET_UP: Final = ("plan", "assemble", "advice")
@@ -103,6 +108,9 @@ def _imported(node: ast.AST, folder: list[str]) -> Iterator[str]:
         ):
             if name in ("import_module", "__import__"):
                 yield text
+        case ast.Attribute(value=ast.Name(id=add_on), attr=name) if add_on.endswith(ADD_ON_SUFFIX):
+            homes = lazy_homes(import_module(f"hpc_fl.engine.addons.{add_on}").__name__)
+            yield f"{homes[name]}.{name}"
 
 
 def _unit(relative: Path) -> str:
@@ -138,10 +146,14 @@ def test_the_architectures_diagram_shows_the_enforced_layers() -> None:
 
 @cache
 def _imports() -> dict[str, set[str]]:
-    """Return the modules that each module imports."""
+    """Return the modules that each module imports. Using an add-on's name imports that name's module."""
     paths = [*PACKAGE.rglob("*.py"), *(PACKAGE.parent / NOT_INSTALLED).rglob("*.py")]
     files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in paths}
-    modules = {".".join(name.parts): path for name, path in files.items() if name.stem != "__init__"}
+    modules = {
+        ".".join(name.parts): path
+        for name, path in files.items()
+        if name.stem != "__init__" and not name.stem.endswith(ADD_ON_SUFFIX)
+    }
     return {
         module: {
             known
@@ -198,6 +210,7 @@ def test_no_step_of_the_set_up_reaches_a_later_one_through_other_modules(step: s
     [
         ("plan/delay.py", "from hpc_fl.engine.assemble import RunContext"),
         ("plan/delay.py", "from hpc_fl.engine import advice"),
+        ("plan/delay.py", "vertical_addon.make_vertical()"),
         ("assemble/models/memory.py", "def f():\n    from ...advice.residuals import residual_advice"),
     ],
 )

@@ -19,7 +19,7 @@ import torch
 
 from hpc_fl.compression import Codec
 from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
-from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
@@ -27,7 +27,7 @@ from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.engine.addons import gossip_addon, privacy_addon
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.collective import uses_feedback
-from hpc_fl.engine.plan.components import component
+from hpc_fl.engine.plan.components import codec_classes, component
 from hpc_fl.engine.plan.models import lean
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import CodecError, TopologyError
@@ -552,11 +552,11 @@ class RunBuffers:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
         section = self.algorithm.codec
         shapes = self.built.shared_shapes
-        if section.name not in CODECS:
+        if section.name not in SPECS:
             return None
         lengths = tuple(map(prod, shapes))
         try:
-            codec: Codec = section.make(CODECS, lengths, seed=0, shapes=shapes)
+            codec: Codec = section.make(codec_classes(section), lengths, seed=0, shapes=shapes)
             codec.nbytes(sum(lengths))
         except CodecError:  # Building the exchange reports this with the configuration key.
             return None
