@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -16,25 +15,18 @@ from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
 from hpc_fl.collectives.plan import prefers_two_levels
+from hpc_fl.collectives.ranks import Ranks, borrowed_transport, is_communicator, transport_of
 from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.collectives.sparse.choice import ANY_EXACT, AUTO
 from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.collectives.sparse.sparse_sum import SCHEMES, SparseSum
 from hpc_fl.collectives.vote import Vote
-from hpc_fl.comm import runtime
-from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
-    from torch.distributed import ProcessGroup
-
-Ranks: TypeAlias = "Transport | MPI.Comm | ProcessGroup"
-"""A transport, an mpi4py communicator or a torch ProcessGroup. See :func:`transport_of`."""
 REDUCTIONS: Final[dict[str, type[Compressed]]] = {
     "dense": Summed,
     "halves": Summed,
@@ -245,47 +237,6 @@ def allreduce(
     if is_communicator(comm):
         transport.close()
     return reduced
-
-
-def is_communicator(comm: Ranks) -> bool:
-    """Return whether ``comm`` is a communicator or ProcessGroup, for which a new transport is opened."""
-    return hasattr(comm, "Get_rank") or runtime.is_process_group(comm)
-
-
-def transport_of(comm: Ranks) -> Transport:
-    """Return a transport over ``comm`` that accepts host and device buffers. Every rank must call it.
-
-    A communicator's ranks are monitored from now on, so that none can fail or exit while the others wait for
-    it (:mod:`hpc_fl.comm.stall_detector`).
-    """
-    runtime.require_member(comm)
-    if runtime.is_process_group(comm):
-        from hpc_fl.comm.torch.process_groups import over_process_group
-
-        return over_process_group(comm)
-    if not is_communicator(comm):
-        return with_staging(cast("Transport", comm))
-    from hpc_fl.comm.mpi.library import watch_for_finalize
-    from hpc_fl.comm.mpi.transport import MpiTransport
-    from hpc_fl.comm.stall_detector import start_stall_detector
-
-    communicator = cast("MPI.Comm", comm)
-    runtime.warn_if_alone(communicator)
-    watch_for_finalize()
-    if communicator.Get_size() > 1:
-        start_stall_detector(communicator)
-    return MpiTransport(communicator)
-
-
-@contextmanager
-def borrowed_transport(comm: Ranks) -> Iterator[Transport]:
-    """Yield :func:`transport_of` to a block that duplicates it, and then release a ProcessGroup's."""
-    transport = transport_of(comm)
-    try:
-        yield transport
-    finally:
-        if runtime.is_process_group(comm):
-            transport.close()
 
 
 class DenseFirst(Reduction):

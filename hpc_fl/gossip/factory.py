@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from hpc_fl.collectives.factory import Ranks, borrowed_transport
+from hpc_fl.collectives.ranks import Ranks, borrowed_transport
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError

@@ -16,8 +16,8 @@ from torch import Tensor
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
 from hpc_fl.collectives.dense.algorithm import TAG, keep_alive_on_error, wait_all
-from hpc_fl.collectives.factory import Ranks, is_communicator, transport_of
 from hpc_fl.collectives.messages import room_for, send_gossip
+from hpc_fl.collectives.ranks import Ranks, is_communicator, transport_of
 from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Request, Transport, exchange

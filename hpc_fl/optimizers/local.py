@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Reduced
-from hpc_fl.collectives.factory import Ranks, transport_of
+from hpc_fl.collectives.ranks import Ranks, transport_of
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel

@@ -12,8 +12,9 @@ from torch import distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.collectives import Allgather, reduction
-from hpc_fl.collectives.factory import Ranks, Route, transport_of
+from hpc_fl.collectives.factory import Route
 from hpc_fl.collectives.node_link import warn_of_small_saving
+from hpc_fl.collectives.ranks import Ranks, transport_of
 from hpc_fl.comm import runtime
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.launchers import is_subprocess_of_rank, launched, sized_launch

@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 
-from hpc_fl.collectives.factory import Ranks
+from hpc_fl.collectives.ranks import Ranks
 from hpc_fl.compression import Codec
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Topology

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from hpc_fl.collectives.factory import Ranks, Route
+from hpc_fl.collectives.factory import Route
+from hpc_fl.collectives.ranks import Ranks
 from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
 from hpc_fl.core.telemetry.ledger import Ledger

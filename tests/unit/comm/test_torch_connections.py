@@ -18,7 +18,7 @@ import torch.distributed as dist
 from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks
 
 from hpc_fl.collectives import reduction
-from hpc_fl.collectives.factory import transport_of
+from hpc_fl.collectives.ranks import transport_of
 from hpc_fl.comm import runtime
 from hpc_fl.comm.torch import addresses, link, monitor, rendezvous
 from hpc_fl.comm.torch.link import Kind, Links

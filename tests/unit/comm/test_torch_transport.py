@@ -20,7 +20,7 @@ from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks, run_proce
 
 from hpc_fl.collectives import AutoDense, allreduce, reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.collectives.factory import transport_of
+from hpc_fl.collectives.ranks import transport_of
 from hpc_fl.comm.buffers import REDUCIBLE
 from hpc_fl.comm.torch.addresses import listening_sockets
 from hpc_fl.comm.torch.link import FRAME_BYTES, NOTHING

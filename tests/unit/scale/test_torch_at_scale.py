@@ -10,7 +10,7 @@ import torch
 from laws.transport_laws import LAWS
 from support.gloo_ranks import in_threads, run_gloo_ranks, run_process_groups
 
-from hpc_fl.collectives.factory import transport_of
+from hpc_fl.collectives.ranks import transport_of
 from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch import connecting, group, sums
 from hpc_fl.comm.torch.link import Links
