@@ -71,7 +71,7 @@ RUNS = {
     "gossip": {"exchange": {"topology": "ring", "codec": "topk"}},
     "asynchrony": {"strategy": "fedbuff", "simulate": {}},
     "untraced": {"parallel": {"stages": 2, "trace": False}},
-    "pipeline": {"parallel": {"stages": 2}},
+    "pipeline": {"parallel": {"stages": 2, "trace": True}},
 }
 """The settings of the runs that follow the README's script in its process. Each adds one feature."""
 AFTER_README = """
