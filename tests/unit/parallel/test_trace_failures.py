@@ -142,6 +142,17 @@ def test_a_refused_model_is_unchanged(before, cause, middle):
     assert random.getstate() == random_state
 
 
+def test_a_refusal_also_undoes_a_change_deep_inside_an_attribute():
+    def count(layer, _x):
+        layer.history["passes"].append(1)
+
+    module = model_with(count, nn.Identity)
+    module[2].history = {"passes": []}
+    with pytest.raises(TraceError, match="history"):
+        split(module, X, microbatches=1)
+    assert module[2].history == {"passes": []}
+
+
 @pytest.mark.parametrize("before", [assign_data, assign_same_values, assign_parameter])
 def test_an_assignment_to_a_deferred_weight_is_refused_and_undone(before):
     module, _ = build_deferred(lambda: model_with(before, nn.Identity), torch.device("cpu"))
