@@ -169,6 +169,8 @@ def _train(run: Run, data: Data, folder: Path) -> torch.nn.Module:
         "name": run.job,
         "seed": run.seed,
         "rounds": run.rounds,
+        "partition": "natural",
+        "parties": task.parties,
         "training": {
             "epochs": 1,
             "batch_size": task.batch,

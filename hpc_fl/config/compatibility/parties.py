@@ -7,6 +7,7 @@ from typing import Final
 
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.cohort import FixedRounds
+from hpc_fl.config.data import unset_division
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import ClipSection
 from hpc_fl.config.schema import RunSchema
@@ -25,7 +26,10 @@ def check_cohort_size(config: RunSchema) -> Iterator[str]:
         yield f"cohort.candidates: got {candidates}, expected at most {parties} (parties)"
     if size > candidates:
         limit = "parties" if candidates == parties else "cohort.candidates"
-        yield f"cohort.size: got {size}, expected at most {candidates} ({limit})"
+        error = f"cohort.size: got {size}, expected at most {candidates} ({limit})"
+        if limit == "parties" and "parties" in unset_division(config):
+            error += ". Set parties. To make each site or group of your data one, also set partition=natural."
+        yield error
     if cohort.first is not None and cohort.first > (size or parties):
         yield f"cohort.first: got {cohort.first}, expected at most {size or parties} (the size of the cohort)"
     if not isinstance(cohort, FixedRounds):

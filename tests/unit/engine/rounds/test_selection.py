@@ -214,6 +214,11 @@ def test_power_of_choice_selects_the_highest_losses(tmp_path: Path) -> None:
     assert set(counted) == {0, 1, 2}
 
 
+def test_a_cohort_above_the_default_parties_is_told_how_to_keep_the_groups_apart():
+    with pytest.raises(ConfigError, match=r"Set parties.*also set partition=natural"):
+        make_config({"cohort": {"name": "uniform", "size": 50}})
+
+
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
