@@ -1,20 +1,26 @@
 """Keeps the model of a run's best round, without the state that only a resume needs.
 
     root/best/round-00000007/    the files of a checkpoint, with only the tensors that an export reads
+    root/best/write-now          an empty file, while a rank that has failed waits for the held round
+    root/best/lost-9             an empty file: round 9 could not be written, so no rank need wait for it
 
 The highest round there is the best one. An earlier one stays while it is the best up to the newest
 checkpoint, because a killed run resumes from that checkpoint. If a job's last round is the best, its
 checkpoint is only marked as such, and a resume writes the folder.
 
 A better round usually waits in the memory of one rank, whose thread writes it at most once a minute. That
-rank has all that the folder needs, so it can still write the round when the others have failed.
+rank has all that the folder needs, so it can still write the round when the others have failed. A failed
+rank asks for that through the folder, because the writer's main thread may be blocked in a collective.
 """
 
 import logging
 import math
 import shutil
+import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -39,10 +45,15 @@ from hpc_fl.comm.gate.declaration import gate_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.background import submit
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, DeadRanksError
 
 INTERVAL: Final = 60.0
 """The least seconds between the starts of two writes that nothing but a better round has asked for."""
+_GRACE: Final = 60.0
+"""The most seconds that a failed rank waits for the held round, before it ends the job."""
+_POLL_SECONDS: Final = 0.2
+_WRITE_NOW: Final = "write-now"
+_LOST: Final = "lost-"
 _GATHERED_BYTES: Final = 1 << 24
 """The most bytes of the parties' tensors that the other ranks send to the writer, all together."""
 
@@ -93,6 +104,10 @@ class BestStore:
         self._latest: Future[None] | None = None
         self._held: Draft | None = None
         self._last_start = -math.inf
+        self._lock = threading.RLock()  # The watcher starts writes too, so this guards the four above.
+        self._watcher: threading.Thread | None = None
+        self._is_paused = threading.Event()
+        self._awaited: int | None = None  # The last round that the writer was to hold. All ranks know it.
 
     @property
     def writes_model(self) -> bool:
@@ -107,6 +122,8 @@ class BestStore:
 
         def remaining() -> list[int]:
             layout.recover(self._folder)
+            for mark in (self._folder / _WRITE_NOW, *self._folder.glob(f"{_LOST}*")):
+                mark.unlink(missing_ok=True)
             for later in layout.rounds(self._folder):
                 if later > round:
                     layout.discard(self._folder / layout.folder_name(later))
@@ -146,6 +163,8 @@ class BestStore:
         has_parties, all_can_hold = zip(
             *allgather_json(ranks, [bool(snapshot.parties), can_hold]), strict=True
         )
+        if all(all_can_hold):
+            self._awaited = snapshot.round
 
         model_alone = replace(snapshot, parties={}, hosted=())
         if not any(has_parties):
@@ -165,35 +184,63 @@ class BestStore:
 
     def hold(self, draft: Draft | None) -> None:
         """Let ``draft``, whose tensors are copies, wait in place of the round that is held. None drops it."""
-        self._held = draft
+        with self._lock:
+            self._held = draft
 
-    def start_if_due(self) -> None:
-        """Start writing the held round, unless a write is in flight or began less than a minute ago."""
-        is_idle = self._latest is None or self._latest.done()
-        if self._held is not None and is_idle and time.monotonic() - self._last_start >= INTERVAL:
-            self.start(self._held)
+    def watch(self) -> None:
+        """Have the held round written as soon as that is due, until :meth:`pause` or :meth:`flush`."""
+        self._start_if_due(INTERVAL)
+        if self._held is not None and self._watcher is None:
+            self._is_paused.clear()
+            self._watcher = threading.Thread(target=self._watch, name="best round's watcher", daemon=True)
+            self._watcher.start()
 
     def start(self, draft: Draft) -> None:
         """Write ``draft`` in a thread, after any write in flight. It must not change until :meth:`wait`."""
+        with self._lock:
+            self.wait()
+            self._held = None
+            self._last_start = time.monotonic()
+            self._thread = ThreadPoolExecutor(1, "best round")
+            self._latest = submit(self._thread, partial(self._complete, draft, has_model=False))
+
+    def wait(self) -> None:
+        """Wait for the write in flight."""
+        with self._lock:
+            if self._thread is not None and self._latest is not None:
+                latest = self._latest
+                self._thread.shutdown()
+                self._thread = self._latest = None
+                latest.result()
+
+    def pause(self) -> None:
+        """Wait for the write in flight, and keep a held round in memory until :meth:`watch`."""
+        if self._watcher is not None:
+            self._is_paused.set()
+            self._watcher.join()
+            self._watcher = None
         self.wait()
-        self._held = None
-        self._last_start = time.monotonic()
-        self._thread = ThreadPoolExecutor(1, "best round")
-        self._latest = submit(self._thread, partial(self._complete, draft, has_model=False))
 
     def flush(self) -> None:
         """Write the round that is held, and wait until the disk has every round."""
+        self.pause()
         if self._held is not None:
             self.start(self._held)
         self.wait()
 
-    def wait(self) -> None:
-        """Wait for the write in flight. A round that is held stays in memory."""
-        if self._thread is not None and self._latest is not None:
-            latest = self._latest
-            self._thread.shutdown()
-            self._thread = self._latest = None
-            latest.result()
+    @contextmanager
+    def flushing(self) -> Iterator[None]:
+        """Have the held round written before the block ends, also if it fails on this rank alone."""
+        try:
+            yield
+        except BaseException as error:
+            is_writer_dead = isinstance(error, DeadRanksError) and 0 in error.ranks
+            if not (self.writes_model or is_writer_dead):
+                with suppress(OSError):  # The block's own error is the one to report.
+                    self._ask_writer()
+            raise
+        finally:
+            self.flush()
 
     def prune(self) -> None:
         """Remove the rounds that neither an export nor a resume needs. No write may be in flight."""
@@ -204,11 +251,54 @@ class BestStore:
         except OSError as error:
             _warn(f"an earlier best round was not removed from {self._folder}: {error}")
 
+    def _start_if_due(self, interval: float) -> None:
+        """Start writing the held round, unless a write is in flight or began within ``interval`` seconds."""
+        with self._lock:
+            # The error of an earlier write is left for the main thread's next wait.
+            is_idle = self._latest is None or (self._latest.done() and self._latest.exception() is None)
+            if self._held is not None and is_idle and time.monotonic() - self._last_start >= interval:
+                self.start(self._held)
+
+    def _watch(self) -> None:
+        while not self._is_paused.wait(_POLL_SECONDS):
+            if self._held is not None:
+                self._start_if_due(0 if self._is_asked() else INTERVAL)
+
+    def _is_asked(self) -> bool:
+        """Return whether a failed rank waits. This lists the folder, as NFS caches that a name is missing."""
+        try:
+            return self._ranks.size > 1 and self._folder / _WRITE_NOW in self._folder.iterdir()
+        except OSError:
+            return False
+
+    def _ask_writer(self) -> None:
+        """Ask for the held round, if the disk lacks it, and wait for at most ``_GRACE`` seconds."""
+        if self._is_settled():
+            return
+        request = self._touch(_WRITE_NOW)
+        deadline = time.monotonic() + _GRACE
+        while not self._is_settled() and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+        request.unlink(missing_ok=True)
+
+    def _touch(self, name: str) -> Path:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        (self._folder / name).touch()
+        return self._folder / name
+
+    def _is_settled(self) -> bool:
+        """Return whether the last round that was to be held is written, superseded or lost."""
+        if self._awaited is None:
+            return True
+        stored = [*layout.rounds(self._folder), layout.marked_best(self._root) or -1]
+        is_lost = self._folder / f"{_LOST}{self._awaited}" in self._folder.glob(f"{_LOST}*")
+        return is_lost or max(stored) >= self._awaited
+
     def _write_parts(
         self, snapshot: Snapshot, turn: Turn, *, shared: bool
     ) -> tuple[Path, list[dict[str, Any]]] | None:
         """Return a temporary folder with every rank's files and their records, or None after a failure."""
-        self.wait()
+        self.pause()
         ranks = self._ranks
         temporary = None
         try:
@@ -244,6 +334,9 @@ class BestStore:
     def _give_up(self, round: int, temporary: Path | None, error: Exception) -> None:
         if temporary is not None:
             shutil.rmtree(temporary, ignore_errors=True)
+        if self._ranks.size > 1:
+            with suppress(OSError):  # A failed rank then cannot leave its request either.
+                self._touch(f"{_LOST}{round}")
         _warn(
             f"round {round} is the best so far, but was not kept: {error}. Check the space and the "
             f"permissions of {self._folder}."

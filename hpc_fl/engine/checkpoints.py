@@ -153,7 +153,7 @@ class RoundCheckpoints:
             if is_best and not ends_with_best:
                 # An evaluation may have written private values into the weights that it has scored.
                 self._write_best(rounds_done, is_evaluated=not self._is_private, at_once=is_saved)
-            self._checkpointer.best.start_if_due()
+            self._checkpointer.best.watch()
         return stop_of_callback
 
     def _prepare_commit(self, rounds_done: int) -> tuple[Snapshot, int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -139,8 +139,7 @@ class Federation:
             every=self._evaluates_every,
             work=self._work,
         )
-        with self._training(signals) as train, ExitStack() as at_end:
-            at_end.callback(self.checkpointer.best.flush)  # A run that fails keeps its best round too.
+        with self._training(signals) as train, self.checkpointer.best.flushing():
             self.checkpointer.store_frozen()
             self.begin()
             self.rounds.buffers.attributes.watch_calls()

@@ -117,7 +117,7 @@ class Checkpointer:
             best: Whether the checkpoint also stands for the best round.
         """
         if is_best:
-            self.best.wait()
+            self.best.pause()
         else:  # The metadata name the best round, so a resume must find that round.
             self.best.flush()
         remote = RemoteTensors(self._context.party)
@@ -166,7 +166,8 @@ class Checkpointer:
             return
 
         # A recovery cannot write an earlier round's model, which may have been held by the lost rank.
-        can_hold = not context.config.elastic.enabled
+        # And a failed rank cannot ask for a round that is held for a folder which it does not see.
+        can_hold = not (context.config.elastic.enabled or isinstance(self._store, SeparateStores))
         if can_hold and self.best.writes_model:
             can_hold = self._has_room(snapshot)
         draft = self.best.collect(snapshot, remote.turn, can_hold=can_hold)

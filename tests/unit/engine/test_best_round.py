@@ -4,6 +4,7 @@ import errno
 import itertools
 import json
 import math
+import os
 import sys
 import threading
 import types
@@ -26,7 +27,7 @@ from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.saving import checkpointer
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, DeadRanksError
 from hpc_fl.parallel import capacity
 
 ROWS = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
@@ -262,6 +263,7 @@ def test_a_better_round_is_written_at_most_once_a_minute(setting, written, tmp_p
         store.wait()
 
     monkeypatch.setattr(best_store, "time", clock)
+    monkeypatch.setattr(best_store, "_POLL_SECONDS", 3600)  # Only a round's end reads this clock.
     monkeypatch.setattr(best_store.BestStore, "start", start)
     train(tmp_path, scores, setting, evaluate=evaluate)
     assert started == written
@@ -292,6 +294,98 @@ def test_the_spare_memory_leaves_each_rank_room_for_its_peak(tmp_path, monkeypat
 
 class KilledError(Exception):
     pass
+
+
+def test_a_held_round_is_written_during_a_round_that_outlasts_the_minute(tmp_path, monkeypatch):
+    clock = types.SimpleNamespace(monotonic=lambda: 0.0)
+
+    def evaluate(_model, _batches, context):
+        if context.round == 4:
+            assert 3 not in kept(tmp_path)
+            clock.monotonic = lambda: best_store.INTERVAL
+            jobs.wait_until(lambda: 3 in kept(tmp_path), seconds=30)
+        return {"loss": 1.0, "f1": context.round % 4}
+
+    monkeypatch.setattr(best_store, "time", clock)
+    train(tmp_path, [0] * 5, evaluate=evaluate)
+
+
+FAILS_ON_RANK_1 = """
+import os, torch, hpc_fl
+
+class Failing(hpc_fl.Callback):
+    rounds = 0
+
+    def before_round(self, round_):
+        self.rounds = round_ + 1
+        if round_ == 4 and "1" in (os.environ.get("OMPI_COMM_WORLD_RANK"), os.environ.get("RANK")):
+            raise RuntimeError("only here")
+
+failing = Failing()
+rows = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
+hpc_fl.train(
+    hpc_fl.make_config({"rounds": 6, "evaluate": {"monitor": "f1", "mode": "max"}}),
+    model=lambda: torch.nn.Linear(2, 2),
+    dataset=hpc_fl.from_torch({"a": rows, "b": rows}, rows),
+    run_dir="run",
+    callbacks=[failing],
+    metrics={"f1": lambda *_: failing.rounds},
+)
+"""
+
+
+@pytest.mark.parametrize("launch", [jobs.mpirun, jobs.torchrun], ids=["mpirun", "torchrun"])
+@pytest.mark.usefixtures("forked")
+def test_an_exception_on_another_rank_still_writes_the_held_round(launch, tmp_path):
+    (tmp_path / "fails.py").write_text(FAILS_ON_RANK_1)
+    code, output = launch(2, "fails.py", folder=tmp_path)
+    assert code
+    assert "only here" in output
+    assert find_checkpoint(tmp_path / "run", "best").name == "round-00000004"
+
+
+@pytest.mark.parametrize("case", ["none held", "written", "dead writer", "full disk", "silent writer"])
+def test_a_failed_rank_waits_only_for_a_round_that_can_still_come(case, tmp_path, monkeypatch):
+    def begin(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def sleep(_seconds):
+        clock.slept += 1
+
+    def collect(transport):
+        store = best_store.BestStore(tmp_path, transport)
+        store.hold(store.collect(best_store.Snapshot(1), nullcontext, can_hold=case != "none held"))
+        return store
+
+    clock = types.SimpleNamespace(slept=0, monotonic=lambda: clock.slept, sleep=sleep)
+    monkeypatch.setattr(best_store, "time", clock)
+    writer, other = run_ranks(2, collect)
+    if case == "full disk":
+        monkeypatch.setattr(layout, "begin", begin)
+    if case in ("written", "full disk"):
+        writer.flush()
+    error = DeadRanksError("gone", [0]) if case == "dead writer" else KilledError()
+    with writer.flushing(), pytest.raises(type(error)), other.flushing():
+        raise error
+    assert clock.slept == (60 if case == "silent writer" else 0)
+    assert not (tmp_path / "best" / "write-now").exists()
+
+
+def test_ranks_with_folders_of_their_own_hold_no_round(tmp_path, monkeypatch):
+    held = []
+    monkeypatch.setattr(best_store.BestStore, "hold", lambda _, draft: held.append(draft))
+
+    # Rank 1 does not see rank 0's mark.
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: Path(path).is_relative_to(tmp_path / own.name))
+    own = threading.local()
+
+    def on_rank(transport):
+        own.name = str(transport.rank)
+        folder = tmp_path / own.name
+        train(folder, PEAK, mode=None, transport=transport)
+
+    run_ranks(2, on_rank)
+    assert set(held) == {None}
 
 
 def test_a_failed_checkpoint_of_a_better_round_leaves_the_round_that_was_held(tmp_path, monkeypatch):
