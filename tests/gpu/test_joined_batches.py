@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import hpc_fl
-from hpc_fl.comm.threads.transport import solo
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.training.evaluation import joined_batches, measure
@@ -46,9 +46,9 @@ def recording_model(batches, *layers, scratch_bytes=0):
 
 
 @torch.no_grad()
-def scored(model, loss=LOSSES["cross_entropy"], observe=None, device="cuda", **options):
+def scored(model, loss=LOSSES["cross_entropy"], observe=None, device="cuda", ranks=None, **options):
     flat = FlatModel(model.to(device).eval())
-    scorer = measure.Measure(flat, loss, solo(), Ledger(), **{"joins": True, **options})
+    scorer = measure.Measure(flat, loss, ranks or solo(), Ledger(), **{"joins": True, **options})
     return scorer.samples(torch.tensor(X[:64], device=device), torch.tensor(Y[:64], device=device), observe)
 
 
@@ -65,7 +65,7 @@ def test_joining_keeps_the_scores_and_the_batches_of_metrics():
     batches = []
     observed = []
     terms = scored(recording_model(batches), observe=lambda _, targets: observed.append(targets.tolist()))
-    assert batches == [32, 32]
+    assert batches == [32, 4, 32, 32]  # The first two are compared.
     assert observed == Y[:64].reshape(16, 4).tolist()
     np.testing.assert_allclose(terms, scored(recording_model([]), joins=False), rtol=1e-5)
 
@@ -88,7 +88,7 @@ def test_batches_stay_single(layers, options):
 
 
 def test_a_batch_is_halved_until_it_fits(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (1, 1))  # Other tests' tensors may be alive.
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (1 << 40, 1 << 40))  # Other tensors may exist.
     batches = []
     with standin.capacity(5 << 20):
         terms = scored(recording_model(batches, scratch_bytes=1 << 20))
@@ -104,3 +104,81 @@ def test_a_gpu_that_is_half_full_keeps_its_memory_for_others():
         _other_ranks = torch.empty(600 << 10, dtype=torch.uint8, device="cuda")
         scored(recording_model(batches))
     assert batches == SINGLE
+
+
+class Apply(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+def batch_statistics(x):
+    return nn.functional.batch_norm(x, None, None, training=True)
+
+
+def test_any_error_halves_the_batch_and_releases_its_memory(monkeypatch):
+    def limit(x):
+        assert len(x) <= 8
+        return x
+
+    allocated = []
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: allocated.append(torch.cuda.memory_allocated()))
+    batches = []
+    scored(recording_model(batches, Apply(limit)))
+    assert batches == [32, 16, 8, 4, *[8] * 8]
+    assert allocated == [allocated[0]] * 2  # Neither failed batch's activations were still alive.
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        batch_statistics,
+        lambda x: x + torch.arange(len(x), device=x.device)[:, None],
+        lambda x: nn.functional.dropout(x, training=True),
+    ],
+    ids=["statistics", "position", "draws"],
+)
+def test_outputs_that_depend_on_the_batch_keep_their_scores(function):
+    terms = scored(recording_model([], Apply(function)))
+    np.testing.assert_array_equal(terms, scored(recording_model([], Apply(function)), joins=False))
+
+
+def test_rounding_is_no_dependence_on_the_batch():
+    batches = []
+    scored(recording_model(batches, Apply(lambda x: x.half().float() if len(x) > 4 else x)))
+    assert batches[-2:] == [32, 32]
+
+
+@torch.no_grad()
+def test_a_head_that_starts_at_zero_is_compared_again():
+    batches = []
+    model = recording_model(batches, Apply(batch_statistics)).cuda().eval()
+    scorer = measure.Measure(FlatModel(model), LOSSES["cross_entropy"], solo(), Ledger(), joins=True)
+    samples = torch.tensor(X[:64]).cuda(), torch.tensor(Y[:64]).cuda()
+    model[-1].weight.zero_()
+    scorer.samples(*samples)
+    model[-1].weight.normal_()
+    scorer.samples(*samples)
+    assert batches[-16:] == SINGLE
+
+
+def test_the_memory_of_the_last_joined_batch_is_released_if_it_fills_the_gpu(monkeypatch):
+    batches = []
+    released = []
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: ((len(batches) < 4) << 40, 1 << 40))
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: released.append(list(batches)))
+    scored(recording_model(batches))
+    assert released == [[32, 4, 32, 32]]
+
+
+@pytest.mark.parametrize(("reserved", "size"), [(25, 16), (26, 4)])
+def test_two_ranks_on_a_gpu_each_count_half_of_it(reserved, size, monkeypatch):
+    monkeypatch.setattr(joined_batches, "gpu_use", lambda _: {"host_gpus": 1})
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (100 - reserved, 100))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: reserved)
+    batches = []
+    scored(recording_model(batches), ranks=run_ranks(2, lambda transport: transport)[0])
+    assert batches[-1] == size

@@ -116,7 +116,7 @@ class Measure:
         self._activation_bytes = 0  # For one sample, once it has been measured.
         self._joined: JoinedBatches | None = None
         if joins and batch_size is None and may_join(model, loss):
-            self._joined = JoinedBatches(model.device)
+            self._joined = JoinedBatches(model.device, transport.local_size)
         self._in_unit_range: bool | None = None
         self._has_left_unit_range: Tensor | None = None  # For the outputs since the flag above was read.
 
@@ -233,6 +233,7 @@ class Measure:
         sizes = [len(batch) for batch in self._batches(x)]
         terms = []
         start = 0
+        batch_count = len(sizes)
         while sizes:
             joined_sizes = (
                 sizes[:1] if self._joined is None else self._joined.first(sizes, self._activation_bytes)
@@ -243,18 +244,26 @@ class Measure:
                 terms.append(batch_terms)
                 del sizes[: len(joined_sizes)]
                 start = stop
+        if self._joined is not None and len(terms) < batch_count:
+            self._joined.check_room()  # The last joined batch has left its memory in torch's cache too.
         return torch.cat(terms)
 
     def _score(self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None) -> Tensor | None:
         """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried."""
+        joined = self._joined if len(sizes) > 1 else None
         try:
+            if joined is not None and not joined.is_compared:
+                with _trial(self._model):
+                    if not joined.compare(self._model(x), self._model(x[-sizes[-1] :])):
+                        return None
             outputs = self._model(x)
             terms = score_terms(self._loss, outputs, y)
             self._note_range(outputs)
-        except RuntimeError:  # Not only OutOfMemoryError: cuBLAS, cuDNN and kernels' limits raise plain ones.
-            if self._joined is None or len(sizes) == 1:
+        except Exception as error:  # A model may refuse a large batch in any way. Other errors will recur.
+            if joined is None:
                 raise
-            self._joined.halve(len(x) * self._activation_bytes)
+            error.__traceback__ = None  # Its frames hold the activations that are to be released.
+            joined.shrink(len(x) * self._activation_bytes // 2)
             return None
         if observe is not None:  # A user's metric may depend on its batch, so it gets the single ones.
             for batch_outputs, targets in zip(
@@ -374,6 +383,16 @@ def ring_bytes(nbytes: int, ranks: int) -> int:
     return ceil_div(2 * (ranks - 1) * nbytes, ranks)
 
 
+@contextmanager
+def _trial(model: FlatModel) -> Iterator[None]:
+    """Let the block call the model without compiling it, and without advancing the generators."""
+    gpus = [device for device in model.devices if device.type == "cuda"]
+    # The pass of a party with several ranks waits for the others, which may be threads that share the lock.
+    lock = GLOBAL_GENERATORS if model.share.ranks == 1 else nullcontext()
+    with lock, torch.random.fork_rng(devices=gpus), eager_trial():
+        yield
+
+
 def _activation_bytes(model: FlatModel, x: Tensor) -> int:
     """Return the bytes per sample of the largest input or layer output, found by a forward pass."""
     sizes = [x.nbytes]
@@ -383,10 +402,7 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
         )
         for layer in model.module.modules()
     ]
-    gpus = [device for device in model.devices if device.type == "cuda"]
-    # The pass of a party with several ranks waits for the others, which may be threads that share the lock.
-    lock = GLOBAL_GENERATORS if model.share.ranks == 1 else nullcontext()
-    with lock, torch.random.fork_rng(devices=gpus), eager_trial():
+    with _trial(model):
         model(x)
     for handle in handles:
         handle.remove()
