@@ -119,9 +119,9 @@ class MemoryPlan:
         self.fallback = self._built.fallback
 
         peers = self.ranks // config.parallel.party_ranks
-        hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
+        self._hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
         algorithm = plan_algorithm(self._config, components, peers, self._built.module)
-        hosted = ceil_div(self._config.parties, hosts)  # On the busiest rank.
+        hosted = ceil_div(self._config.parties, self._hosts)  # On the busiest rank.
         self.buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, algorithm)
 
     @property
@@ -169,10 +169,19 @@ class MemoryPlan:
     def host_peak(self) -> int:
         """The most bytes of host memory that a rank needs, also if it trains on GPUs."""
         if on_cpu := [peak.total for peak in self.peaks if peak.device == _CPU]:
-            return max(on_cpu)
+            return max(on_cpu) + self._rollback_bytes
         weights = self._weight_bytes if self.fallback else 0
         footprint = replace(self.buffers, through_host=True).footprint()
-        return self._libraries + weights + round(4 * self.elements * (footprint.on_host + footprint.staged))
+        return self._libraries + weights + self._rollback_bytes + round(4 * self.elements * footprint.staged)
+
+    @property
+    def _rollback_bytes(self) -> int:
+        """The pinned bytes of the rollback, which torch's cache keeps for the whole run."""
+        # Only a rank with one party has them, and that need not be the busiest rank.
+        fewest = max(1, self._config.parties // self._hosts)
+        copies = replace(self.buffers, hosted=fewest).on_host()
+        is_float64 = any(param.dtype == torch.float64 for param in self._built.module.parameters())
+        return round((8 if is_float64 else 4) * self.elements * copies)
 
     @cached_property
     def _libraries(self) -> int:
@@ -216,8 +225,8 @@ class MemoryPlan:
         for need in (*needs, total):
             cells = (format_bytes(4 * n * count) if count else "" for count in (need.rank, need.party))
             table.add_row(need.what, *cells, end_section=need is needs[-1])
-        if on_host := self.buffers.on_host():
-            table.add_row("also in host memory, for the rollback", format_bytes(4 * n * on_host), "")
+        if on_host := self._rollback_bytes:
+            table.add_row("also in host memory, for the rollback", format_bytes(on_host), "")
         return table
 
     def describe_checkpoints(self) -> str:

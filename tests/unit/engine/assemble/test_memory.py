@@ -101,6 +101,26 @@ def test_the_plan_counts_the_temporaries_of_a_local_functions_unfused_adam() -> 
     assert step_copies("module:function") == step_copies(None, fused=False) == 1
 
 
+@pytest.mark.parametrize(
+    ("parties", "dtype", "nbytes"),
+    [(2, torch.float32, 8), (3, torch.float32, 8), (4, torch.float32, 0), (2, torch.float64, 16)],
+)
+def test_the_hosts_peak_has_the_rollbacks_pinned_memory(
+    parties: int, dtype: torch.dtype, nbytes: int
+) -> None:
+    def host_peak(rounds: int) -> tuple[int, int]:
+        chosen = config(parties=parties, rounds=rounds, strategy="diloco", training={"optimizer": "AdamW"})
+        plan = MemoryPlan(chosen, 2)
+        plan.buffers = replace(plan.buffers, device=torch.device("cuda"))
+        plan.buffers.built.module.to(dtype)
+        vars(plan).update(peaks=[], _libraries=0)  # No device is the CPU.
+        return plan.host_peak, plan.elements
+
+    peak, elements = host_peak(2)
+    without_rollback, _ = host_peak(1)
+    assert peak - without_rollback == nbytes * elements
+
+
 def test_a_gpus_rank_counts_only_the_host_copies_that_it_makes() -> None:
     chosen = config(parties=2, rounds=2, strategy="diloco", training={"optimizer": "AdamW"})
     on_gpu = replace(MemoryPlan(chosen, 2).buffers, device=torch.device("cuda"))
