@@ -183,7 +183,7 @@ class Federation:
         self.rounds.halt()
         self.checkpointer.best.flush()
         self.callbacks.after_run()
-        self.rounds.buffers.attributes.finish()
+        self.rounds.buffers.attributes.stop_watching()
         self.checkpointer.finish(self.round, self._checkpoints.meta())
         self.module = self.checkpointer.module
         seconds = time.perf_counter() - began

@@ -2,8 +2,7 @@
 
 A party starts from the module as it was built, with what callbacks have set since, and keeps whatever its
 steps leave in attributes. Checkpoints hold only *plain values*: numbers, flags, generators, and lists of
-these. A tensor may hold samples, so it is never saved. Nor do evaluations and the returned model see one,
-because which party a rank has trained last depends on the number of ranks.
+these. A tensor may hold samples, so it is never saved.
 """
 
 from __future__ import annotations
@@ -47,10 +46,6 @@ class AttributeRules:
         keeps: What a party finds again in its next round.
         resets: The patterns of ``training.reset_attributes``.
         set_by_forward: The places that ``forward`` has set in a trial, unless it has also attached a hook.
-        recomputed: The places of tensors without which ``forward`` gives the same outputs. An evaluation
-            sees a party's plain values only if the party has no other tensors.
-        per_call: The places that are reset before each call of an evaluation, such as a cache of inputs.
-        has_one_party: Whether the run has only one party, whose attributes are then the global model's.
         copies: The number of parties whose tensors one device may have to keep.
         local_ranks: The number of ranks that share the host's memory.
         has_callbacks: Whether the user's callbacks may call the model between two parties.
@@ -64,9 +59,6 @@ class AttributeRules:
     keeps: Literal["all", "plain", "nothing"] = "all"
     resets: tuple[str, ...] = ()
     set_by_forward: frozenset[Place] = frozenset()
-    recomputed: frozenset[Place] = frozenset()
-    per_call: frozenset[Place] = frozenset()
-    has_one_party: bool = False
     copies: int = 1
     local_ranks: int = 1
     has_callbacks: bool = False
@@ -94,8 +86,6 @@ class PartyAttributes:
         self._left: dict[Place, Change] = {}  # How the module differed from that when the run last looked.
         self._left_objects: ObjectState | None = None  # The last party's own objects, if callbacks may write.
         self._dropped: set[Place] = set()  # What the last party has changed, and does not keep.
-        self._hidden: set[Place] = set()  # What the last party keeps, and no evaluation may see.
-        self._set_aside: dict[Place, object] = {}  # The values of those places during an evaluation.
         self._set_for_all: set[Place] = set()  # What callbacks have set since the last party entered.
         self._occupant: int | None = None  # The party that has changed the module since the run last looked.
         self._carried: set[Place] = set()  # The plain values that are kept although tensors are reset.
@@ -129,7 +119,7 @@ class PartyAttributes:
         if self.rules is None:
             return
         start = self._note_callbacks()
-        self._stop_watching()
+        self.stop_watching()
         unrestored = start.restore(self._set_for_all) if self._left else []
         if self._set_for_all or unrestored:
             self._start = self._record()
@@ -140,7 +130,6 @@ class PartyAttributes:
                 )
         self._set_for_all = set()
         self._dropped = set()
-        self._hidden = set()
         self._left = {}
         self._left_objects = None
 
@@ -152,34 +141,10 @@ class PartyAttributes:
             return
         self._begin_outside_call()
         try:
-            with self.uncached():
-                yield
+            yield
         finally:
             self._end_outside_call()
         self.watch_calls()
-
-    @contextmanager
-    def uncached(self) -> Iterator[None]:
-        """Keep each call of the model in the block from the caches of earlier calls."""
-        if self.rules is None or not self.rules.per_call:
-            yield
-            return
-        start = self._start
-        self._start = start or self._record()  # The run's set-up may still change the module.
-        try:
-            with self._model.module.register_forward_pre_hook(_Hook(self._forget_calls), prepend=True):
-                yield
-        finally:
-            self._start = start
-
-    def finish(self) -> None:
-        """Leave the module without our hooks, and with the attributes that an evaluation sees."""
-        if self._start is not None:
-            self._begin_outside_call()
-            self._forget_calls()
-            self._set_aside = {}
-            self._end_outside_call()
-        self._stop_watching()
 
     def watch_calls(self) -> None:
         """Hook the layers with state, so that a callback's prediction counts as an evaluation."""
@@ -199,6 +164,11 @@ class PartyAttributes:
                 after = layer.register_forward_hook(_Hook(self._end_outside_call), always_call=True)
                 self._hooks += [before, after]
         self._look()
+
+    def stop_watching(self) -> None:
+        """Remove the hooks that tell a callback's calls of the model from its assignments."""
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def restore(self, states: PartyStates) -> None:
         """Load the ``states`` of a checkpoint, and warn of the attributes that they lack."""
@@ -241,14 +211,8 @@ class PartyAttributes:
             self.clear()
             self._keep(party, values)
             self._load(party)
-            self._hidden = self._hidden_part(values)
             self._look()
             self.watch_calls()
-
-    def _stop_watching(self) -> None:
-        """Remove the hooks that tell a callback's calls of the model from its assignments."""
-        while self._hooks:
-            self._hooks.pop().remove()
 
     def _record(self) -> ObjectState:
         assert self.rules is not None
@@ -316,8 +280,6 @@ class PartyAttributes:
             )
         self._dropped = changes.keys() - own.keys()
         shown = self.kept[party]
-        if undo is None:
-            self._hidden = self._hidden_part(shown)
         if undo is not None and not all(isinstance(value, int | float) for value in shown.values()):
             # What a function has left may hold samples, so no evaluation and no model file sees it, nor the
             # numbers that may describe it. A callback does, because it may change a value for all parties.
@@ -330,15 +292,6 @@ class PartyAttributes:
             self._look()
         self.watch_calls()
         return bool(changes)
-
-    def _hidden_part(self, values: Mapping[Place, object]) -> set[Place]:
-        """Return the places among a party's values that no evaluation may see."""
-        assert self.rules is not None
-        if self.rules.has_one_party:
-            return set()
-        tensors = tensor_places(values)
-        # A flag must not outlive the tensor that it stands for.
-        return tensors if tensors <= self.rules.recomputed else set(values)
 
     def _plain_part(self, changes: dict[Place, Change], round_: int) -> set[Place]:
         """Return what a party may keep where its tensors are reset: under privacy, and in a stored run."""
@@ -410,29 +363,16 @@ class PartyAttributes:
         own_objects = None
         if not self._outside_calls:
             start = self._note_callbacks()
-            hidden = (self._hidden - self._set_for_all) & self._left.keys()
-            self._set_aside = {place: self._left[place].value for place in hidden}
-            if unseen := (self._dropped - self._set_for_all) | hidden:
-                start.restore(self._left.keys() - unseen)
+            if dropped := self._dropped - self._set_for_all:
+                start.restore(self._left.keys() - dropped)
                 self._dropped = set()
             # The call may write into a tensor or a list that the last party has made, and keeps.
             own_objects = self._left_objects or self._own_objects()
         self._outside_calls.append(own_objects)
 
-    def _forget_calls(self) -> None:
-        """In an evaluation, remove what ``forward`` has stored, such as a cache of another batch's inputs."""
-        if self.rules is not None and self.rules.per_call and self._start is not None:
-            self._start.restore(self._start.changes().keys() - (self.rules.per_call - self._set_for_all))
-
     def _end_outside_call(self) -> None:
         if self._outside_calls and (own_objects := self._outside_calls.pop()) is not None:
             own_objects.restore()
-            assert self._start is not None
-            if self._set_aside:  # Without the party's values, a callback's reset of them would not show.
-                self._hidden -= self._start.changes().keys()  # These hold the call's own values now.
-                for place in self._hidden & self._set_aside.keys():
-                    self._start.assign(place, self._set_aside[place])
-                self._set_aside = {}
             self._look()
 
 
@@ -522,15 +462,6 @@ def _quoted(name: str) -> str:
 def plain_places(changes: Mapping[Place, Change]) -> set[Place]:
     """Return the places whose values a checkpoint can hold for any number of parties."""
     return {place for place, change in changes.items() if _is_plain((place.key, change.value))}
-
-
-def tensor_places(values: Mapping[Place, object]) -> set[Place]:
-    """Return the places whose values are tensors or other data that are not plain."""
-    return {
-        place
-        for place, value in values.items()
-        if not (_is_plain((place.key, value)) or is_attachment(place, value))
-    }
 
 
 def _is_plain(value: object) -> bool:

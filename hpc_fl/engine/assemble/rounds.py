@@ -183,7 +183,7 @@ def _trying_evaluator(context: RunContext) -> Iterator[None]:
     """Surround the building of an evaluator, which scores the initial model and tries its metrics."""
     work = context.work
     numpy_seed = seeded_numpy(key(work.seed, Stream.EVALUATION), enabled=work.seeds_numpy)
-    with as_trial(context.model, context.executors.guard), numpy_seed, context.buffers.attributes.uncached():
+    with as_trial(context.model, context.executors.guard), numpy_seed:
         yield
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
@@ -15,7 +14,6 @@ from hpc_fl.config import Config
 from hpc_fl.config.accept import SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.stores.parties import PartyStore, Request
@@ -24,18 +22,12 @@ from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.trials.attribute_writes import AttributeTrial
 from hpc_fl.engine.trials.module import BuiltModule
-from hpc_fl.errors import few
+from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import ObjectState, Place
 from hpc_fl.models.state.set_up import are_close
 from hpc_fl.models.state.undo import trial
-from hpc_fl.training.party_attributes import (
-    AttributeRules,
-    is_attachment,
-    state_names,
-    tensor_places,
-    without_matches,
-)
+from hpc_fl.training.party_attributes import AttributeRules, is_attachment, state_names, without_matches
 
 _TRIAL_SAMPLES: Final = 4
 
@@ -46,14 +38,10 @@ class FoundState(NamedTuple):
     Attributes:
         names: The attributes that each party must keep, which tie it to its rank and end an amplification.
         places: See ``set_by_forward`` of :class:`AttributeRules`.
-        recomputed: See :class:`AttributeRules`.
-        per_call: See :class:`AttributeRules`.
     """
 
     names: tuple[str, ...] = ()
     places: frozenset[Place] = frozenset()
-    recomputed: frozenset[Place] = frozenset()
-    per_call: frozenset[Place] = frozenset()
 
 
 def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transport) -> bool:
@@ -95,16 +83,15 @@ def find_state(
             with suppress(Exception), torch.enable_grad(), eager_trial():
                 model.run(batch.inputs, batch.targets)
             changes = without_matches(start.changes(), resets)
+            if not (before.resumed or SHARED_ATTRIBUTES in accepted):
+                _require_no_cached_graph(AttributeTrial(model, start, second, (), advice), config)
             if not state_costs_privacy:
                 attaches = any(is_attachment(place, change.value) for place, change in changes.items())
                 # A stored run that asks for moving parties has been allowed to move them.
                 moves = before.resets_tensors and config.comm.move_parties
-                found = FoundState(
+                return FoundState(
                     () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
                 )
-                if len(parties.sizes) == 1:
-                    return found
-                return _with_stored_tensors(found, AttributeTrial(model, start, first, (), advice))
             if changes:
                 carried |= AttributeTrial(model, start, second, resets, advice).carried(keeps_plain=True)
     return FoundState(tuple(sorted(map(str, carried))))
@@ -166,10 +153,6 @@ def attribute_rules(
         keeps=keeps,
         resets=resets,
         set_by_forward=found.places,
-        recomputed=found.recomputed,
-        # The calls in a user's function may build on each other, and the whole function is undone.
-        per_call=found.per_call if config.evaluate.function is None else frozenset(),
-        has_one_party=len(parties.sizes) == 1,
         copies=max(1, min(len(store.party_ids), visits // transport.size)),
         local_ranks=transport.local_size,
         has_callbacks=has_callbacks,
@@ -180,31 +163,16 @@ def attribute_rules(
     )
 
 
-def _with_stored_tensors(found: FoundState, calls: AttributeTrial) -> FoundState:
-    """Add the tensors that a call has left, and warn if an evaluation cannot compute them again."""
-    changes = calls.changes()
-    tensors = frozenset(tensor_places({place: change.value for place, change in changes.items()}))
-    if not tensors:
-        return found
-    expected = calls.outputs_with(changes)
-    without_tensors = calls.outputs_with(changes.keys() - tensors)
-    if are_close(expected, without_tensors):
-        with trial(calls.model.module, weights=False):
-            calls.call()
-            overwritten = calls.start.differing(changes, calls.changes())
-        return found._replace(recomputed=tensors, per_call=tensors - overwritten)
-
-    as_built = calls.outputs_with(())
-    # The second of each pair of outputs is that of evaluation mode.
-    if not any(are_close(expected[1], outputs[1]) for outputs in (without_tensors, as_built)):
-        names = state_names({place: changes[place] for place in tensors})
-        text = (
-            f"the model reads {few(names)} in evaluation mode, but the scores and result.model have the "
-            "initial value, and no party's. To give them the parties' mean, use register_buffer and the "
-            "rule mean in training.buffers."
+def _require_no_cached_graph(calls: AttributeTrial, config: Config) -> None:
+    """Raise ModelError if a layer with PyG's ``cached=True`` would score another party's graph."""
+    module = calls.model.module
+    layers = {change.layer for change in calls.changes().values()}
+    caching = sorted(name for name in layers if getattr(module.get_submodule(name), "cached", None) is True)
+    if caching and not are_close(calls.outputs_with(calls.changes()), calls.outputs_with(())):
+        raise ModelError(
+            f"layer {few(caching)} has cached=True, so every graph would be scored with the edges of one "
+            f"party. Build it with cached=False. {how_to_accept(SHARED_ATTRIBUTES, config.accept)}"
         )
-        warnings.warn(recorded(text), stacklevel=2)
-    return found._replace(per_call=frozenset(changes))
 
 
 def _private_resets(config: Config) -> tuple[str, ...]:

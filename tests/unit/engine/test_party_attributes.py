@@ -18,7 +18,6 @@ import yaml
 from laws.training_laws import QUIET
 from support.dying_ranks import Death, train_with_deaths
 from torch import nn
-from torch.nn.utils import prune
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -353,6 +352,7 @@ def test_a_checkpoint_has_no_samples_and_a_resume_names_what_starts_again(ranks,
 
     trained = train(model, tmp_path)
     torch.testing.assert_close(trained.state_dict(), fedavg(model, before_round=restarts_in_the_third_round))
+    assert trained.steps == STEPS
     assert any("last, state, steps start again" in str(warning.message) for warning in recwarn)
     assert any("register_buffer" in str(warning.message) for warning in recwarn)
 
@@ -1027,49 +1027,3 @@ def test_a_reset_in_each_round_does_not_admit_a_carried_tensor_under_dp_sgd(tmp_
             settings={"training": training},
         )
     assert "reset_attributes" not in str(raised.value)
-
-
-def run_on(ranks, model, folder, sites=SITES):
-    config = hpc_fl.make_config({"rounds": 2, "training": TRAINING, "telemetry": QUIET})
-    modules = iter([model() for _ in range(ranks)])
-    run = partial(hpc_fl.train, config, model=lambda: next(modules), dataset=lambda: sites, run_dir=folder)
-    return run_ranks(ranks, lambda transport: run(transport=transport))[0]
-
-
-def loss_of(model, sites=SITES):
-    """Return the test loss of fresh copies of the model, one for each site."""
-    losses = [nn.functional.cross_entropy(deepcopy(model).eval()(x), y) for *_, x, y in sites.values()]
-    return pytest.approx(torch.stack(losses).mean().item())
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize("ranks", [1, 4])
-def test_scores_and_result_have_no_partys_running_mean_and_a_warning_says_so(ranks, tmp_path):
-    model = CARRIERS["read in evaluation"]
-    with pytest.warns(UserWarning, match="reads state in evaluation mode.*register_buffer"):
-        result = run_on(ranks, model, tmp_path)
-    expected = model()
-    expected.load_state_dict(fedavg(model, (range(4),) * 2))
-    assert result.loss == loss_of(expected)
-    assert not result.model.state.any()
-
-
-@pytest.mark.filterwarnings("error:the model reads")
-def test_the_only_partys_running_mean_is_scored_and_returned(tmp_path):
-    sites = {"a": SITES["a"]}
-    result = run_on(1, CARRIERS["read in evaluation"], tmp_path, sites)
-    assert result.model.state.any()
-    assert result.loss == loss_of(result.model, sites)
-
-
-def test_a_stored_activation_does_not_hide_a_counter_from_the_scores(tmp_path):
-    stores = run_on(1, MODELS["counter and activation"], tmp_path / "stores")
-    assert stores.loss == run_on(1, MODELS["counter"], tmp_path / "counts").loss
-
-
-def test_the_result_has_the_weight_that_a_pruning_hook_derives(tmp_path):
-    def model():
-        return prune.identity(nn.Linear(4, 2), "weight")
-
-    trained = train(model, tmp_path)
-    torch.testing.assert_close(trained.weight, trained.weight_orig)

@@ -1,4 +1,4 @@
-"""Node masks never spoil a run in silence, and cached edges serve only their own graph."""
+"""Node masks and cached edges never spoil a run in silence, and harmless caches stay silent."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,6 @@ from science_runs import train, warnings_of
 from torch import nn
 
 import hpc_fl
-from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data.batch import as_batch
 from hpc_fl.errors import DataError, ModelError
 
@@ -74,67 +73,12 @@ def test_a_model_that_masks_its_own_loss_gets_no_warning(tmp_path):
     assert "train_mask" not in run(Masking(), tmp_path, trained=None, scored=None)
 
 
-class Flagged(Nodes):
-    is_cached = False
-
-    def forward(self, graph):
-        if not self.is_cached:
-            self.edges = graph.edges.clone()
-            self.is_cached = True
-        return nn.Linear.forward(self, graph.x[self.edges])
-
-
-def score_by_function(model, batches, _context):
-    (one,) = batches
-    return {"loss": nn.functional.cross_entropy(model(one), one.y).item()}
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize(
-    ("kind", "ranks", "options"),
-    [
-        ("none", 1, {}),
-        ("none", 2, {}),
-        ("flag", 1, {}),
-        ("flag", 3, {}),
-        ("none", 1, {"callbacks": [hpc_fl.Callback()]}),
-        ("flag", 2, {"evaluate": score_by_function}),
-    ],
-)
-def test_cached_edges_train_each_party_and_score_each_graph_with_its_own(kind, ranks, options, tmp_path):
-    torch.manual_seed(0)
-    plain = Nodes(use=lambda graph, _: graph.x[graph.edges])
-    caching = Nodes(lambda graph: graph.edges.clone(), lambda graph, edges: graph.x[edges])
-    if kind == "flag":
-        caching = Flagged()
-    caching.load_state_dict(plain.state_dict())
-    parties = {party: [graph(nodes, "train_mask")] for party, nodes in enumerate((11, 7, 11))}
-    tests = [graph(counted="test_mask") for _ in range(1 if "evaluate" in options else 3)]
-    data = hpc_fl.from_torch(parties, tests, collate_fn=lambda some: some[0], classes=2)
-    settings = {"training": {"batch_size": 1} | ({"batches": "loader"} if "evaluate" in options else {})}
-
-    expected = train(plain, data, tmp_path, options=options, **settings)
-    result = train(caching, data, tmp_path, ranks=ranks, options=options, **settings)
-    assert result.loss == pytest.approx(expected.loss)
-    assert result.initial_scores.loss == pytest.approx(expected.initial_scores.loss)
-    assert "initial value" not in warnings_of(result)
-    unseen = graph()
-    torch.testing.assert_close(result.model(unseen), expected.model(unseen))
-
-
-def test_cached_edges_do_not_change_the_measured_noise_of_a_codec(tmp_path):
-    torch.manual_seed(0)
-    plain = Nodes(use=lambda graph, _: graph.x[graph.edges])
-    caching = Flagged()
-    caching.load_state_dict(plain.state_dict())
-    parties = {party: [graph(7, "train_mask")] for party in range(2)}
-    data = hpc_fl.from_torch(
-        parties, [graph(counted="test_mask")], collate_fn=lambda some: some[0], classes=2
-    )
-    exchange = {"codec": "onebit", "collective": "allgather", "exact": []}
-    runs = [train(model, data, tmp_path, exchange=exchange) for model in (plain, caching)]
-    expected, found = (read_jsonl(run.run_dir / "metrics.jsonl")[-1]["codec_noise"] for run in runs)
-    assert found == pytest.approx(expected)
+@pytest.mark.parametrize("sizes", [(11, 11), (11, 7)])
+def test_cached_edges_are_refused_by_name(sizes, tmp_path):
+    layer = Nodes(lambda graph: (graph.edges.clone(), None), lambda graph, kept: graph.x[kept[0]])
+    layer.cached = True  # as GCNConv(cached=True) has it
+    with pytest.raises(ModelError, match="layer 0 has cached=True"):
+        run(nn.Sequential(layer), tmp_path, sizes=sizes)
 
 
 @pytest.mark.parametrize(
