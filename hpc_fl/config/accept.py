@@ -34,7 +34,7 @@ ACCEPTABLE: Final[Mapping[str, str]] = {
     UNDECLARED_MESSAGES: "Under `data.local`, your own code sends messages of no declared kind.",
     ROUNDED_DATA: "Rounding to float32 erases differences within a column of float64 inputs or targets.",
     SCALED_GROUP_RATES: "Under `OneCycleLR` or `CyclicLR`, parameter groups keep the ratio of their rates.",
-    SHARED_ATTRIBUTES: "A rank's parties share an iterator in the model, or keep tensors without privacy.",
+    SHARED_ATTRIBUTES: "The model caches its inputs, shares an iterator, or keeps tensors without privacy.",
     FIRST_CALL: "The model initialises weights at its first call, which gets two samples.",
     RESTARTED_COUNTERS: "It has no effect. To restart a counter, name it in `training.reset_attributes`.",
     UNSHARED_FROZEN: "Training changes a frozen parameter, which is neither averaged nor resumed.",

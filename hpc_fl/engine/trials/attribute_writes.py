@@ -5,7 +5,7 @@ No noise covers such a tensor, so a private run resets it. These trials show whe
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import numpy as np
@@ -24,7 +24,7 @@ from hpc_fl.models.state.set_up import are_close
 from hpc_fl.models.state.undo import trial
 from hpc_fl.training.party_attributes import plain_places, without_matches
 
-_FAILED: Final = "the forward pass has failed"
+FAILED: Final = "the forward pass has failed"
 
 
 @dataclass(frozen=True)
@@ -39,15 +39,17 @@ class AttributeTrial:
     batch: Batch
     resets: Collection[str]
     advice: str
+    _last_copy: list[Batch] = field(default_factory=list, init=False)
 
     def call(self, *, gradients: bool = False) -> object:
         """Call the model, and return a copy of its outputs."""
         batch = self.batch.to(self.model.input_device).map(torch.clone)
+        self._last_copy[:] = [batch]  # A model may tell a new batch by its address, which must not be reused.
         try:
             with torch.set_grad_enabled(gradients), restored_generators(), eager_trial():
                 output = read_output(self.model.run(batch.inputs, batch.targets))
         except Exception:
-            return _FAILED
+            return FAILED
         return pytree.tree_map_only(Tensor, torch.clone, output)
 
     def changes(self) -> dict[Place, Change]:
@@ -69,7 +71,7 @@ class AttributeTrial:
     def carried(self, *, keeps_plain: bool) -> set[Place]:
         """Return the plain values that later steps read, and raise ModelError if they read anything else."""
         with trial(self.model.module):  # The trials inside it make no copy of the weights.
-            if self.outputs_with(self.changes())[0] is _FAILED:
+            if self.outputs_with(self.changes())[0] is FAILED:
                 # What the party has left may suit only its batch size, so the batch leaves its own instead.
                 self.start.restore(plain_places(self.changes()))
                 self.call()

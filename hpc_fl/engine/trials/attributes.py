@@ -21,11 +21,10 @@ from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.trials.attribute_writes import AttributeTrial
+from hpc_fl.engine.trials.input_caches import require_no_input_cache
 from hpc_fl.engine.trials.module import BuiltModule
-from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import ObjectState, Place
-from hpc_fl.models.state.set_up import are_close
 from hpc_fl.models.state.undo import trial
 from hpc_fl.training.party_attributes import AttributeRules, is_attachment, state_names, without_matches
 
@@ -62,7 +61,7 @@ def find_state(
     """Call the model in a trial, if it sets attributes or if the accountant must know whether it does.
 
     Raises:
-        ModelError: With ``state_costs_privacy``, if the model carries a tensor from call to call.
+        ModelError: If the model caches its inputs, or with ``state_costs_privacy`` carries any tensor.
     """
     resets = _private_resets(config) if state_costs_privacy else config.training.reset_attributes
     is_needed = built.sets_attributes and config.mode is not Mode.VERTICAL
@@ -83,17 +82,17 @@ def find_state(
             with suppress(Exception), torch.enable_grad(), eager_trial():
                 model.run(batch.inputs, batch.targets)
             changes = without_matches(start.changes(), resets)
-            if not (before.resumed or SHARED_ATTRIBUTES in accepted):
-                _require_no_cached_graph(AttributeTrial(model, start, second, (), advice), config)
-            if not state_costs_privacy:
-                attaches = any(is_attachment(place, change.value) for place, change in changes.items())
-                # A stored run that asks for moving parties has been allowed to move them.
-                moves = before.resets_tensors and config.comm.move_parties
-                return FoundState(
-                    () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
-                )
-            if changes:
+            if state_costs_privacy and changes:
                 carried |= AttributeTrial(model, start, second, resets, advice).carried(keeps_plain=True)
+            if not (before.resumed or SHARED_ATTRIBUTES in accepted):
+                require_no_input_cache(model, start, parties, config.accept)
+        if not state_costs_privacy:
+            attaches = any(is_attachment(place, change.value) for place, change in changes.items())
+            # A stored run that asks for moving parties has been allowed to move them.
+            moves = before.resets_tensors and config.comm.move_parties
+            return FoundState(
+                () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
+            )
     return FoundState(tuple(sorted(map(str, carried))))
 
 
@@ -161,18 +160,6 @@ def attribute_rules(
         refusal_advice=advice if separates else None,
         check=check if is_checked else None,
     )
-
-
-def _require_no_cached_graph(calls: AttributeTrial, config: Config) -> None:
-    """Raise ModelError if a layer with PyG's ``cached=True`` would score another party's graph."""
-    module = calls.model.module
-    layers = {change.layer for change in calls.changes().values()}
-    caching = sorted(name for name in layers if getattr(module.get_submodule(name), "cached", None) is True)
-    if caching and not are_close(calls.outputs_with(calls.changes()), calls.outputs_with(())):
-        raise ModelError(
-            f"layer {few(caching)} has cached=True, so every graph would be scored with the edges of one "
-            f"party. Build it with cached=False. {how_to_accept(SHARED_ATTRIBUTES, config.accept)}"
-        )
 
 
 def _private_resets(config: Config) -> tuple[str, ...]:

@@ -165,8 +165,9 @@ def carries_in_place(net, hidden):
     return result
 
 
-def caches_its_input(net, hidden):
-    return hidden - net.cache.setdefault("mean", hidden.detach().mean(0))
+def carries_in_a_dictionary(net, hidden):
+    net.cache["mean"] = (net.cache.get("mean", 0) + hidden.detach().mean(0)) / 2
+    return hidden - net.cache["mean"]
 
 
 def adds_to_a_list(net, hidden):
@@ -251,7 +252,7 @@ CARRIERS = {
     "read in evaluation": partial(Net, normalises, state=torch.zeros(4)),
 }
 TENSOR_MODELS = CARRIERS | {
-    "dictionary": partial(Net, caches_its_input, cache={}),
+    "dictionary": partial(Net, carries_in_a_dictionary, cache={}),
     "read after a warm-up": partial(Net, partial(carries, after=7), steps=0, state=torch.zeros(4)),
     "large array": partial(Net, carries_in_an_array, state=np.zeros((8000, 4), np.float32)),
     "written through data": partial(Net, carries_through_data, state=torch.zeros(1 << 16)),

@@ -73,11 +73,10 @@ def test_a_model_that_masks_its_own_loss_gets_no_warning(tmp_path):
     assert "train_mask" not in run(Masking(), tmp_path, trained=None, scored=None)
 
 
-@pytest.mark.parametrize("sizes", [(11, 11), (11, 7)])
+@pytest.mark.parametrize("sizes", [(11, 11), (11, 7), (11,)])
 def test_cached_edges_are_refused_by_name(sizes, tmp_path):
     layer = Nodes(lambda graph: (graph.edges.clone(), None), lambda graph, kept: graph.x[kept[0]])
-    layer.cached = True  # as GCNConv(cached=True) has it
-    with pytest.raises(ModelError, match="layer 0 has cached=True"):
+    with pytest.raises(ModelError, match=r"computes 0\.kept from.*cached=False"):
         run(nn.Sequential(layer), tmp_path, sizes=sizes)
 
 
