@@ -45,7 +45,7 @@ def require_no_input_cache(
     if caches:
         raise ModelError(
             f"the model computes {few(state_names(caches))} from its first batch and uses that for all later "
-            "ones, so the scores would depend on which party trained last. If it is a cache, turn it off, as "
+            "ones, including those that are scored. If it is a cache, turn it off, as "
             "with cached=False in PyTorch Geometric. If it is a statistic that the model should keep, use "
             "register_buffer, with a rule in training.buffers. If every batch has the same input, set "
             f"{accept_setting([*accept, SHARED_ATTRIBUTES])}."
