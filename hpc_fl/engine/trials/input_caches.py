@@ -139,7 +139,8 @@ def _vary_constant_weights(module: nn.Module) -> None:
     generator = torch.Generator().manual_seed(0)
     for weight in module.parameters():
         if weight.requires_grad and weight.eq(weight.flatten()[:1]).all():
-            weight.add_(torch.randn(weight.shape, generator=generator, device="cpu").to(weight), alpha=0.1)
+            noise = torch.randn(weight.shape, generator=generator, dtype=torch.float32, device="cpu")
+            weight.add_(noise.to(weight), alpha=0.1)
 
 
 def _batches(parties: Parties) -> list[Batch]:
