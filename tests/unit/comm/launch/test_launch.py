@@ -38,8 +38,8 @@ def bin_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder of a Python without mpirun, alone on PATH with the shell's."""
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.delenv("OMPI_MCA_coll", raising=False)
-    for name in [name for name in os.environ if name.startswith(PLACES)]:
+    # An earlier test that has started MPI in this process has left our defaults in the environment.
+    for name in [name for name in os.environ if name.startswith((*PLACES, "OMPI_MCA_"))]:
         monkeypatch.delenv(name)
     return tmp_path
 
