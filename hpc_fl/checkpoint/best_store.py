@@ -298,7 +298,7 @@ class BestStore:
         self, snapshot: Snapshot, turn: Turn, *, shared: bool
     ) -> tuple[Path, list[dict[str, Any]]] | None:
         """Return a temporary folder with every rank's files and their records, or None after a failure."""
-        self.pause()
+        self.flush()
         ranks = self._ranks
         temporary = None
         try:

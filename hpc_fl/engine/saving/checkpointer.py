@@ -116,15 +116,14 @@ class Checkpointer:
             is_best: Whether this round is the best, so that an earlier one in memory need not be written.
             best: Whether the checkpoint also stands for the best round.
         """
-        if is_best:
-            self.best.pause()
-        else:  # The metadata name the best round, so a resume must find that round.
+        if not is_best:  # The metadata name the best round, so a resume must find that round.
             self.best.flush()
         remote = RemoteTensors(self._context.party)
         state = self._rounds.state()
         snapshot = self._snapshot_for_files(round_, meta, state, remote)
         snapshot.model_starts = self._model_starts(state.shared[PARAMS], snapshot)
         folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
+        self.best.pause()  # Until here, a rank that fails may ask for the held round.
         if best:
             self.best.hold(None)
         self.best.prune()

@@ -311,20 +311,28 @@ def test_a_held_round_is_written_during_a_round_that_outlasts_the_minute(tmp_pat
 
 
 FAILS_ON_RANK_1 = """
-import os, torch, hpc_fl
+import os, sys, torch, hpc_fl
 
 class Failing(hpc_fl.Callback):
     rounds = 0
 
     def before_round(self, round_):
         self.rounds = round_ + 1
-        if round_ == 4 and "1" in (os.environ.get("OMPI_COMM_WORLD_RANK"), os.environ.get("RANK")):
+        self.fail("round")
+
+    def checkpoint_meta(self):
+        self.fail("checkpoint")
+        return {}
+
+    def fail(self, place):
+        is_rank_1 = "1" in (os.environ.get("OMPI_COMM_WORLD_RANK"), os.environ.get("RANK"))
+        if self.rounds == 5 and is_rank_1 and place == sys.argv[1]:
             raise RuntimeError("only here")
 
 failing = Failing()
 rows = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
 hpc_fl.train(
-    hpc_fl.make_config({"rounds": 6, "evaluate": {"monitor": "f1", "mode": "max"}}),
+    hpc_fl.make_config({"rounds": 5, "evaluate": {"monitor": "f1", "mode": "max"}}),
     model=lambda: torch.nn.Linear(2, 2),
     dataset=hpc_fl.from_torch({"a": rows, "b": rows}, rows),
     run_dir="run",
@@ -334,11 +342,15 @@ hpc_fl.train(
 """
 
 
-@pytest.mark.parametrize("launch", [jobs.mpirun, jobs.torchrun], ids=["mpirun", "torchrun"])
+@pytest.mark.parametrize(
+    ("launch", "place"),
+    [(jobs.mpirun, "round"), (jobs.torchrun, "round"), (jobs.mpirun, "checkpoint")],
+    ids=["mpirun", "torchrun", "in-a-checkpoint"],
+)
 @pytest.mark.usefixtures("forked")
-def test_an_exception_on_another_rank_still_writes_the_held_round(launch, tmp_path):
+def test_an_exception_on_another_rank_still_writes_the_held_round(launch, place, tmp_path):
     (tmp_path / "fails.py").write_text(FAILS_ON_RANK_1)
-    code, output = launch(2, "fails.py", folder=tmp_path)
+    code, output = launch(2, "fails.py", place, folder=tmp_path)
     assert code
     assert "only here" in output
     assert find_checkpoint(tmp_path / "run", "best").name == "round-00000004"
