@@ -52,20 +52,27 @@ def scored(model, loss=LOSSES["cross_entropy"], observe=None, device="cuda", ran
     return scorer.samples(torch.tensor(X[:64], device=device), torch.tensor(Y[:64], device=device), observe)
 
 
-def test_a_run_scores_eight_batches_in_a_call(tmp_path):
+@pytest.mark.parametrize(("has_state", "last_batches"), [(False, [32, 4, 32]), (True, [4, 4, 4])])
+def test_a_run_scores_eight_batches_in_a_call_unless_the_model_has_state(has_state, last_batches, tmp_path):
+    class Stores(nn.Module):
+        def forward(self, x):
+            self.last = x.detach()
+            return x
+
     batches = []
+    layers = [Stores()] if has_state else []
     settings = ["rounds=1", "parties=1", "training.batch_size=4", "evaluate.parties=false"]
     data = hpc_fl.from_arrays("points", X[64:], Y[64:], X[:64], Y[:64])
     config = hpc_fl.make_config({"partition": "shuffle", "telemetry": {"report": False}}, settings)
-    hpc_fl.train(config, model=lambda: recording_model(batches), dataset=data, run_dir=tmp_path)
-    assert batches[-2:] == [32, 32]
+    hpc_fl.train(config, model=lambda: recording_model(batches, *layers), dataset=data, run_dir=tmp_path)
+    assert batches[-3:] == last_batches
 
 
 def test_joining_keeps_the_scores_and_the_batches_of_metrics():
     batches = []
     observed = []
     terms = scored(recording_model(batches), observe=lambda _, targets: observed.append(targets.tolist()))
-    assert batches == [32, 4, 32, 32]  # The first two are compared.
+    assert batches == [32, 4, 32]  # The first two are compared.
     assert observed == Y[:64].reshape(16, 4).tolist()
     np.testing.assert_allclose(terms, scored(recording_model([]), joins=False), rtol=1e-5)
 
@@ -128,7 +135,7 @@ def test_any_error_halves_the_batch_and_releases_its_memory(monkeypatch):
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: allocated.append(torch.cuda.memory_allocated()))
     batches = []
     scored(recording_model(batches, Apply(limit)))
-    assert batches == [32, 16, 8, 4, *[8] * 8]
+    assert batches == [32, 16, 8, 4, *[8] * 7]
     assert allocated == [allocated[0]] * 2  # Neither failed batch's activations were still alive.
 
 
@@ -149,18 +156,19 @@ def test_outputs_that_depend_on_the_batch_keep_their_scores(function):
 def test_rounding_is_no_dependence_on_the_batch():
     batches = []
     scored(recording_model(batches, Apply(lambda x: x.half().float() if len(x) > 4 else x)))
-    assert batches[-2:] == [32, 32]
+    assert batches == [32, 4, 32]
 
 
 @torch.no_grad()
-def test_a_head_that_starts_at_zero_is_compared_again():
+def test_a_dependence_on_the_batch_that_training_brings_ends_the_joining():
     batches = []
-    model = recording_model(batches, Apply(batch_statistics)).cuda().eval()
+    gate = torch.zeros((), device="cuda")
+    model = recording_model(batches, Apply(lambda x: x + gate * batch_statistics(x))).cuda().eval()
     scorer = measure.Measure(FlatModel(model), LOSSES["cross_entropy"], solo(), Ledger(), joins=True)
     samples = torch.tensor(X[:64]).cuda(), torch.tensor(Y[:64]).cuda()
-    model[-1].weight.zero_()
     scorer.samples(*samples)
-    model[-1].weight.normal_()
+    assert batches == [32, 4, 32]
+    gate += 1
     scorer.samples(*samples)
     assert batches[-16:] == SINGLE
 
@@ -168,10 +176,10 @@ def test_a_head_that_starts_at_zero_is_compared_again():
 def test_the_memory_of_the_last_joined_batch_is_released_if_it_fills_the_gpu(monkeypatch):
     batches = []
     released = []
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: ((len(batches) < 4) << 40, 1 << 40))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: ((len(batches) < 3) << 40, 1 << 40))
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: released.append(list(batches)))
     scored(recording_model(batches))
-    assert released == [[32, 4, 32, 32]]
+    assert released == [[32, 4, 32]]
 
 
 @pytest.mark.parametrize(("reserved", "size"), [(25, 16), (26, 4)])

@@ -79,6 +79,7 @@ class Evaluator:
         spread: Also score each party that has samples in ``store``, with its own model.
         fits: See :class:`Measure`.
         batch_size: See :class:`Measure`.
+        joins: See :class:`Measure`.
         targets: A table's targets, which get further scores.
         metrics: The user's metrics, which are computed for the shared model.
         people: The person of each sample.
@@ -105,6 +106,7 @@ class Evaluator:
     spread: bool
     fits: int = 1
     batch_size: int | None = None
+    joins: bool = False
     targets: Sequence[Target] = ()
     metrics: UserMetrics | None = None
     people: RunPeople = field(default_factory=RunPeople)
@@ -122,7 +124,7 @@ class Evaluator:
         self.transport = declare(self.transport, SCORE_SUMS)
         self.test_sample = self.test_sample or self.sample
         self._measure = Measure(
-            self.model, self.loss, self.transport, self.ledger, self.fits, self.batch_size, joins=True
+            self.model, self.loss, self.transport, self.ledger, self.fits, self.batch_size, joins=self.joins
         )
         self.pooling = Pooling(
             self._measure, self.transport, self.ledger, self.targets, self.loss.classifies, self.masking

@@ -43,16 +43,12 @@ class JoinedBatches:
     Args:
         device: The GPU.
         local_ranks: The ranks of this host, which are taken to be spread evenly over its GPUs.
-
-    Attributes:
-        is_compared: Whether :meth:`compare` has settled if the model's outputs depend on their batch.
     """
 
     def __init__(self, device: torch.device, local_ranks: int) -> None:
         self._device = device
         self._sharing_ranks = ceil_div(local_ranks, gpu_use([device])["host_gpus"])
         self._bytes = GPU_BATCH_BYTES // self._sharing_ranks
-        self.is_compared = False
 
     def first(self, sizes: list[int], sample_bytes: int) -> list[int]:
         """Return the first ``sizes``, to be joined. ``sample_bytes`` is one sample's largest activation."""
@@ -77,14 +73,14 @@ class JoinedBatches:
         If they are not, joining ends. The first batch would hide a dependence on a sample's position.
         """
         # Medians, because an offset or a masked logit must not widen the tolerance.
-        deviation = float((single - single.median()).abs().median().nan_to_num(0, 0))
+        deviation = (single - single.median()).abs().median().nan_to_num(0, 0)
         last = joined[-len(single) :]
-        if last.shape != single.shape or not torch.allclose(last, single, 0, _ROUNDING * deviation):
-            self.shrink(0)
-            return False
-        # Equal outputs for all samples, as from a head that starts at zero, prove nothing.
-        self.is_compared = bool((joined != joined[0]).any())
-        return True
+        if last.shape == single.shape:
+            is_near = (last - single).abs() <= _ROUNDING * deviation
+            if (is_near | (last == single)).all():  # Equal infinities have no difference.
+                return True
+        self.shrink(0)
+        return False
 
     def shrink(self, nbytes: int) -> None:
         """Limit a joined batch's largest activation, and release the memory that larger ones have left."""

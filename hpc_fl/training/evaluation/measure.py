@@ -239,7 +239,7 @@ class Measure:
                 sizes[:1] if self._joined is None else self._joined.first(sizes, self._activation_bytes)
             )
             stop = start + sum(joined_sizes)
-            batch_terms = self._score(x[start:stop], y[start:stop], joined_sizes, observe)
+            batch_terms = self._score(x[start:stop], y[start:stop], joined_sizes, observe, compares=not terms)
             if batch_terms is not None:
                 terms.append(batch_terms)
                 del sizes[: len(joined_sizes)]
@@ -248,15 +248,22 @@ class Measure:
             self._joined.check_room()  # The last joined batch has left its memory in torch's cache too.
         return torch.cat(terms)
 
-    def _score(self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None) -> Tensor | None:
-        """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried."""
+    def _score(
+        self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None, *, compares: bool
+    ) -> Tensor | None:
+        """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried.
+
+        Training can make the outputs depend on their batch, so each evaluation ``compares`` its first.
+        """
         joined = self._joined if len(sizes) > 1 else None
         try:
-            if joined is not None and not joined.is_compared:
+            if joined is not None and compares:
                 with _trial(self._model):
-                    if not joined.compare(self._model(x), self._model(x[-sizes[-1] :])):
+                    outputs = self._model(x)
+                    if not joined.compare(outputs, self._model(x[-sizes[-1] :])):
                         return None
-            outputs = self._model(x)
+            else:
+                outputs = self._model(x)
             terms = score_terms(self._loss, outputs, y)
             self._note_range(outputs)
         except Exception as error:  # A model may refuse a large batch in any way. Other errors will recur.

@@ -128,6 +128,7 @@ def make_evaluator[E: Evaluator](
     spread = scoring.enabled
     sampled = None if scoring.test_sample is None else scoring.test_sample.size
     own_test = choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled)
+    rules = context.executors.attributes
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -139,6 +140,7 @@ def make_evaluator[E: Evaluator](
         spread=spread,
         fits=evaluation_batch(context),
         batch_size=context.config.evaluate.batch_size,
+        joins=not (rules and rules.set_by_forward),  # Such a model may carry state from batch to batch.
         metrics=metrics,
         people=parties.people,
         local=context.config.data.local,
