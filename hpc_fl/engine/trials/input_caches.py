@@ -20,7 +20,7 @@ from hpc_fl.models.state.object_state import Change, ObjectState, Place
 from hpc_fl.models.state.preserve import Digest, digest
 from hpc_fl.models.state.set_up import are_close
 from hpc_fl.models.state.undo import trial
-from hpc_fl.training.party_attributes import state_names
+from hpc_fl.training.party_attributes import plain_places, state_names
 
 _SAMPLES: Final = 4
 _LATER_CALLS: Final = 100
@@ -57,7 +57,8 @@ def _input_caches(first: AttributeTrial, second: AttributeTrial) -> dict[Place, 
     start = first.start
     from_first = _filled_by(first)
     from_second = _filled_by(second)
-    places = _differing(start, from_first, from_second)
+    # A single number is a party's constant, such as the first value of a loss by which it scales later ones.
+    places = _differing(start, from_first, from_second) - plain_places(from_first)
     if places:  # A table may be drawn from a generator that no trial restores.
         places -= _differing(start, from_first, _filled_by(first))
     # Both orders are tried, because a running maximum or a table that grows is updated in only one.

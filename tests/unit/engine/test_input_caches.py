@@ -96,7 +96,6 @@ def compiled():
 
 CACHES = {
     "mean": caching,
-    "scalar": partial(Net, partial(caches, make=torch.std)),
     "whole batch": partial(Net, partial(caches, make=torch.sin)),
     "by shape": partial(Net, lambda net, x: net.kept.setdefault(x.shape, x * 2), {}),
     "in place": partial(Net, caches_in_place, torch.zeros(4)),
@@ -110,6 +109,7 @@ OTHERS = {
     "running maximum": partial(Net, keeps_the_maximum),
     "unread activation": partial(Net, stores_the_first),
     "table": partial(Net, partial(caches, make=lambda x: torch.arange(x.shape[1]).cos())),
+    "scalar": partial(Net, partial(caches, make=torch.std)),
     "refreshed": partial(Net, refreshes),
 }
 
