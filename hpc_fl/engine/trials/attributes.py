@@ -158,7 +158,7 @@ def attribute_rules(
         has_function=has_function,
         may_stay=moves and not (config.comm.move_parties or is_stored),
         refusal_advice=advice if separates else None,
-        check=check if is_checked else None,
+        check=check if is_checked or keeps == "plain" else None,
     )
 
 

@@ -154,6 +154,15 @@ def test_a_run_of_format_15_reaches_the_loss_of_its_own_release(name, loss, copy
     assert result.loss == pytest.approx(loss, rel=1e-4)
 
 
+def test_a_run_of_format_15_keeps_its_counters_without_a_checkpoint_too(copy_of):
+    folder = copy_of("096ede1e/attributes")
+    shutil.rmtree(folder / "checkpoints")  # The run died before its first.
+    for name in ("metrics.jsonl", "events.jsonl", "model.safetensors"):
+        (folder / name).unlink(missing_ok=True)
+    _, result = resume(folder, 10)
+    assert result.loss == pytest.approx(0.2540078568660344, rel=1e-4)
+
+
 def test_only_a_new_run_lowers_the_rate_for_the_stored_table(copy_of, tmp_path):
     folder = copy_of("096ede1e/table_rate")
     resume(folder, 5)
