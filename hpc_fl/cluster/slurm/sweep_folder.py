@@ -30,6 +30,7 @@ _BOOKKEEPING: Final = ("name", "runs", "telemetry", "checkpoint", "trace", "acce
 _CHOSEN_BY_RUN: Final = ("training.executor", "training.speeds", "training.batches", "training.dp.multiplier")
 """Keys that a resume may leave open, whatever the run has stored."""
 _RATE: Final = "training.optimizer.lr"
+_LIMIT: Final = "limit_lr"
 
 logger = logging.getLogger(__name__)
 
@@ -83,8 +84,10 @@ class _StoredRun:
             self.values[_RATE] = self.resolved.training.optimizer.lr
 
     def _default_keys(self, submitted: Config) -> list[str]:
-        """Return the keys for which the run has the default of a release before format 15."""
+        """Return the keys for which the run has the default of an earlier release."""
         keys = [] if "lr" in submitted.training.optimizer.model_fields_set else [_RATE]
+        if _LIMIT not in self.tree:
+            keys.append(_LIMIT)
         run = RunDir(self.path)
         is_older = run.facts().get("format", 0) < 15 if run.versions.exists() else "accept" not in self.tree
         if is_older and isinstance(submitted.data, Files | Npz):  # Those releases wrote these keys out.
@@ -192,6 +195,8 @@ def _left_to_default(config: Config) -> list[str]:
     keys = list(unset_division(config))
     if "lr" not in config.training.optimizer.model_fields_set:
         keys.append(_RATE)
+    if _LIMIT not in config.model_fields_set:
+        keys.append(_LIMIT)
     return keys
 
 

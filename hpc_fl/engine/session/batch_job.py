@@ -17,7 +17,8 @@ from hpc_fl.comm.launch.job_notes import (
     job_folder,
     note_begun,
 )
-from hpc_fl.config import Config
+from hpc_fl.config import Config, make_config
+from hpc_fl.config.data import unset_division
 from hpc_fl.config.scopes import leaves
 from hpc_fl.config.values import write_yaml
 from hpc_fl.engine.resumed_config import changeable_on_resume, config_for_resume
@@ -100,11 +101,14 @@ def _unclaimed_runs(job: Path) -> list[RunDir]:
 
 def _run_of_an_earlier_release(job: Path, config: Config) -> Path | None:
     """Return the first such run that these settings continue. A release with other keys had other digests."""
+    # An unset key would take any run's value. So spell out all but those that a release or the data decide.
+    undecided = {*unset_division(config), *({"limit_lr"} - config.model_fields_set)}
+    settings = {key: value for key, value in config.tree().items() if key not in undecided}
     runs = (run for run in _unclaimed_runs(job) if run.versions.exists())
     for run in sorted(runs, key=lambda run: run.versions.stat().st_mtime):
         with suppress(ConfigError):
             if run.facts().get("format") != FORMAT:
-                config_for_resume(run, config, run.facts()[GIVEN])
+                config_for_resume(run, make_config(settings), run.facts()[GIVEN])
                 return run.path
     return None
 

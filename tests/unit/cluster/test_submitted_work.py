@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 import torch
+import yaml
 from support.jobs import ROOT
 from typer.testing import CliRunner
 
@@ -236,6 +237,20 @@ def test_a_run_with_an_earlier_default_rate_is_found_by_that_rate(caplog):
     assert "1-seed-0" in command(f"{line} training.optimizer.lr=0.001")
     assert "seed" not in command(line)
     assert "keeps its release's default" in caplog.text
+
+
+def test_a_regression_from_before_the_limit_on_its_rate_is_found():
+    Path("rows.csv").write_text("x,y\n" + "".join(f"{row % 7 / 3},{row % 5 / 3}\n" for row in range(40)))
+    Path("table.yaml").write_text("data: {name: files, train: rows.csv, task: regression}\nmodel: logistic\n")
+    words = "table.yaml rounds=1 parties=2 partition=shuffle --array seed=0"
+    sweep(f"{words} limit_lr=false")
+    file = Path("study/0-seed-0/submitted.yaml")
+    tree = yaml.safe_load(file.read_text())
+    del tree["limit_lr"]
+    file.write_text(yaml.safe_dump(tree | {"format": 15}))
+    line = f"train {words} --run-dir study --dry-run"
+    assert "seed" not in command(line)
+    assert "1-seed-0" in command(f"{line} limit_lr=true")
 
 
 def test_a_sweep_names_the_runs_that_have_warned():

@@ -167,16 +167,17 @@ def test_an_older_run_keeps_the_arguments_of_a_sites_data(tmp_path):
 
 
 def test_a_script_in_a_job_continues_the_run_of_an_earlier_release(tmp_path, monkeypatch):
-    hpc_fl.train(settings(), run_dir=tmp_path)
+    hpc_fl.train(settings("seed=5"), run_dir=tmp_path)
     make_format_15(tmp_path, IN_FORMAT_15)
     monkeypatch.setattr(batch_job, "job_folder", lambda: tmp_path)
     monkeypatch.setattr(batch_job, "claim_job_folder", lambda _: False)  # The old release had another digest.
     monkeypatch.setattr(batch_job, "_FOLDERS_SO_FAR", [])
     monkeypatch.setattr(batch_job, "_CALLS_SO_FAR", Counter())
     monkeypatch.setattr(RunDir, "has_completed", lambda _: True)
-    other, _ = batch_job.run_in_job(settings("seed=5"), None, resume=False, all_ranks=True)
-    assert other.parent == tmp_path
-    assert batch_job.run_in_job(settings("rounds=2"), None, resume=False, all_ranks=True) == (tmp_path, True)
+    for other in (settings("seed=6"), settings()):  # The second has the default seed.
+        assert batch_job.run_in_job(other, None, resume=False, all_ranks=True)[0].parent == tmp_path
+    longer = settings("seed=5", "rounds=2")
+    assert batch_job.run_in_job(longer, None, resume=False, all_ranks=True) == (tmp_path, True)
 
 
 def test_a_resume_whose_second_write_fails_can_be_repeated(tmp_path, monkeypatch):
