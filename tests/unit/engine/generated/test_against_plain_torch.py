@@ -76,7 +76,7 @@ def train(run, model, parties, test, folder):
         "strategy": {"weighting": run.weighting},
         "parties": len(parties),
         "training": run.training,
-        "accept": ["scaled_group_rates"],
+        "accept": ["scaled_group_rates", *(["float32_weights"] if run.parallel else [])],
         "parallel": run.parallel,
         "comm": {"threads": 1},
         "evaluate": {"every": 2},
