@@ -181,7 +181,7 @@ def checksum(tensor: Tensor, previous: int = 0) -> int:
 
 def as_bytes(tensor: Tensor) -> Tensor:
     """Return any tensor's bytes as a flat uint8 tensor: a view if it is contiguous, otherwise a copy."""
-    whole = tensor.detach().contiguous()
+    whole = tensor.detach().resolve_conj().resolve_neg().contiguous()
     # flatten() would keep whatever stride a dimension of one element has, and view() needs a stride of 1.
     return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)
 

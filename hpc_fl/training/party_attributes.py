@@ -434,8 +434,10 @@ def _without_frameworks(
     own = {place: change for place, change in changes.items() if place not in attached | trainers}
     own = {place: change for place, change in own.items() if not came_with_them(place, change.value)}
     # A function may freeze layers for one call. Only with a flag or a counter can it do so once for all.
-    if any(isinstance(change.value, int) and not place.is_freezing for place, change in own.items()):
-        return own
+    for place, change in own.items():
+        is_counter = isinstance(change.value, int) and not start.lacks(place)
+        if (is_counter or isinstance(change.value, bool)) and not place.is_freezing:
+            return own
     return {place: change for place, change in own.items() if not place.is_freezing}
 
 

@@ -220,7 +220,7 @@ def _tensor_attributes(module: nn.Module) -> dict[str, Tensor]:
 def _has_values(tensor: Tensor) -> bool:
     # A tensor that a module has stored during a call under vmap cannot be read afterwards.
     escaped = torch._C._functorch.is_functorch_wrapped_tensor(tensor)
-    return not (escaped or is_lazy(tensor) or tensor.is_meta)
+    return not (escaped or is_lazy(tensor) or tensor.is_meta or tensor.is_nested)
 
 
 def _bytes_on_host(tensor: Tensor) -> Tensor:

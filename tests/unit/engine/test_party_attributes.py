@@ -994,9 +994,24 @@ def test_a_function_keeps_copies_of_the_model_in_a_list(tmp_path):
     train(partial(Net, counts, steps=0, pool=[]), tmp_path, settings=LOADER, local=local)
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_a_pipeline_takes_a_conjugate_view_and_a_nested_tensor_in_attributes(tmp_path):
+    def model(odd):
+        net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+        if odd:
+            net.conjugate = torch.ones(3, dtype=torch.cfloat).conj()
+            net.nested = torch.nested.nested_tensor([torch.ones(2), torch.ones(3)])
+        return net
+
+    settings = {"parallel": {"stages": 2, "trace": True}}
+    plain, odd = (train(partial(model, odd), tmp_path / str(odd), settings=settings) for odd in (False, True))
+    torch.testing.assert_close(odd.state_dict(), plain.state_dict())
+
+
 def test_a_stored_activation_does_not_make_a_functions_freezing_last(tmp_path):
     def stores(net, hidden):
         net.stored = hidden
+        net.batch_size = len(hidden)
         return hidden
 
     def local(model, batches, context):
