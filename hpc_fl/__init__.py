@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from hpc_fl.training.evaluation.function import EvaluationBatches, EvaluationContext
     from hpc_fl.training.executors.function import Batches, LocalContext
 
-__version__: Final = "0.11.0"
+__version__: Final = "0.12.0"
 
 # By default an idle OpenMP thread spins for 3 ms before it sleeps, which slows down other jobs on the same
 # cores many times over. This value is about 10 us. OpenMP reads it when torch is imported.
