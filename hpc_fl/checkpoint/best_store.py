@@ -104,7 +104,8 @@ class BestStore:
         self._latest: Future[None] | None = None
         self._held: Draft | None = None
         self._last_start = -math.inf
-        self._lock = threading.RLock()  # The watcher starts writes too, so this guards the four above.
+        self._interval = INTERVAL
+        self._lock = threading.RLock()  # The watcher starts writes too, so this guards the five above.
         self._watcher: threading.Thread | None = None
         self._is_paused = threading.Event()
         self._awaited: int | None = None  # The last round that the writer was to hold. All ranks know it.
@@ -189,7 +190,8 @@ class BestStore:
 
     def watch(self) -> None:
         """Have the held round written as soon as that is due, until :meth:`pause` or :meth:`flush`."""
-        self._start_if_due(INTERVAL)
+        self._interval = INTERVAL
+        self._start_if_due(is_asked=False)
         if self._held is not None and self._watcher is None:
             self._is_paused.clear()
             self._watcher = threading.Thread(target=self._watch, name="best round's watcher", daemon=True)
@@ -212,6 +214,12 @@ class BestStore:
                 self._thread.shutdown()
                 self._thread = self._latest = None
                 latest.result()
+
+    def defer(self) -> None:
+        """Wait for the write in flight. Until :meth:`watch`, only a failed rank has a held round written."""
+        with self._lock:
+            self._interval = math.inf
+            self.wait()
 
     def pause(self) -> None:
         """Wait for the write in flight, and keep a held round in memory until :meth:`watch`."""
@@ -251,18 +259,19 @@ class BestStore:
         except OSError as error:
             _warn(f"an earlier best round was not removed from {self._folder}: {error}")
 
-    def _start_if_due(self, interval: float) -> None:
-        """Start writing the held round, unless a write is in flight or began within ``interval`` seconds."""
+    def _start_if_due(self, *, is_asked: bool) -> None:
+        """Start writing the held round if no write is in flight, and a rank asks or the interval is over."""
         with self._lock:
             # The error of an earlier write is left for the main thread's next wait.
             is_idle = self._latest is None or (self._latest.done() and self._latest.exception() is None)
-            if self._held is not None and is_idle and time.monotonic() - self._last_start >= interval:
+            is_due = is_asked or time.monotonic() - self._last_start >= self._interval
+            if self._held is not None and is_idle and is_due:
                 self.start(self._held)
 
     def _watch(self) -> None:
         while not self._is_paused.wait(_POLL_SECONDS):
             if self._held is not None:
-                self._start_if_due(0 if self._is_asked() else INTERVAL)
+                self._start_if_due(is_asked=self._is_asked())
 
     def _is_asked(self) -> bool:
         """Return whether a failed rank waits. This lists the folder, as NFS caches that a name is missing."""

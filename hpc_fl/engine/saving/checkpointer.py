@@ -116,7 +116,9 @@ class Checkpointer:
             is_best: Whether this round is the best, so that an earlier one in memory need not be written.
             best: Whether the checkpoint also stands for the best round.
         """
-        if not is_best:  # The metadata name the best round, so a resume must find that round.
+        if is_best:  # A write beside this one could prune the checkpoint's mark as the best.
+            self.best.defer()
+        else:  # The metadata name the best round, so a resume must find that round.
             self.best.flush()
         remote = RemoteTensors(self._context.party)
         state = self._rounds.state()
