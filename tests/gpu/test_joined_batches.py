@@ -52,20 +52,22 @@ def scored(model, loss=LOSSES["cross_entropy"], observe=None, device="cuda", ran
     return scorer.samples(torch.tensor(X[:64], device=device), torch.tensor(Y[:64], device=device), observe)
 
 
-@pytest.mark.parametrize(("has_state", "last_batches"), [(False, [32, 4, 32]), (True, [4, 4, 4])])
-def test_a_run_scores_eight_batches_in_a_call_unless_the_model_has_state(has_state, last_batches, tmp_path):
+@pytest.mark.parametrize("obstacle", [None, "state", "background"])
+def test_a_run_scores_eight_batches_in_a_call_where_that_changes_nothing(obstacle, tmp_path):
     class Stores(nn.Module):
         def forward(self, x):
             self.last = x.detach()
             return x
 
     batches = []
-    layers = [Stores()] if has_state else []
+    layers = [Stores()] if obstacle == "state" else []
     settings = ["rounds=1", "parties=1", "training.batch_size=4", "evaluate.parties=false"]
+    if obstacle == "background":
+        settings.append("exchange.overlap=true")
     data = hpc_fl.from_arrays("points", X[64:], Y[64:], X[:64], Y[:64])
     config = hpc_fl.make_config({"partition": "shuffle", "telemetry": {"report": False}}, settings)
     hpc_fl.train(config, model=lambda: recording_model(batches, *layers), dataset=data, run_dir=tmp_path)
-    assert batches[-3:] == last_batches
+    assert batches[-3:] == ([4, 4, 4] if obstacle else [32, 4, 32])  # The last evaluation compares too.
 
 
 def test_joining_keeps_the_scores_and_the_batches_of_metrics():
@@ -169,6 +171,7 @@ def test_a_dependence_on_the_batch_that_training_brings_ends_the_joining():
     scorer.samples(*samples)
     assert batches == [32, 4, 32]
     gate += 1
+    scorer.compare_again()
     scorer.samples(*samples)
     assert batches[-16:] == SINGLE
 

@@ -58,6 +58,7 @@ class EnsembleEvaluator(Evaluator):
 
     @torch.no_grad()
     def __call__(self) -> Scores:
+        self._measure.compare_again()
         # Score this rank's members, each as (loss, accuracy), and add up their outputs or votes.
         total = torch.zeros(0, dtype=torch.float32)
         members = self._members()

@@ -342,6 +342,7 @@ class Evaluator:
     @torch.no_grad()
     def __call__(self) -> Scores:
         """Score the model. Every rank must call this and gets the same scores."""
+        self._measure.compare_again()
         with loading_weights(self.model.module):
             self.buffers.enter_mean(self.transport)
         if self.function is not None:
@@ -510,6 +511,7 @@ class ConsensusEvaluator(Evaluator):
         ``distance`` likewise the consensus distance. The model is left with the consensus values. Every rank
         must call this and gets the same scores.
         """
+        self._measure.compare_again()
         mean = self.mean(rows) if mean is None else place_like(mean, self.model.values)
         # This rank's sum of |row - mean|^2, which is not needed if the caller has given the distance.
         compared_rows = rows if distance is None else ()

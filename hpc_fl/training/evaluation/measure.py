@@ -117,8 +117,13 @@ class Measure:
         self._joined: JoinedBatches | None = None
         if joins and batch_size is None and may_join(model, loss):
             self._joined = JoinedBatches(model.device, transport.local_size)
+        self._is_compared = False
         self._in_unit_range: bool | None = None
         self._has_left_unit_range: Tensor | None = None  # For the outputs since the flag above was read.
+
+    def compare_again(self) -> None:
+        """Have the next joined batch compared, because training can make outputs depend on their batch."""
+        self._is_compared = False
 
     @property
     def in_unit_range(self) -> bool | None:
@@ -239,7 +244,7 @@ class Measure:
                 sizes[:1] if self._joined is None else self._joined.first(sizes, self._activation_bytes)
             )
             stop = start + sum(joined_sizes)
-            batch_terms = self._score(x[start:stop], y[start:stop], joined_sizes, observe, compares=not terms)
+            batch_terms = self._score(x[start:stop], y[start:stop], joined_sizes, observe)
             if batch_terms is not None:
                 terms.append(batch_terms)
                 del sizes[: len(joined_sizes)]
@@ -248,20 +253,16 @@ class Measure:
             self._joined.check_room()  # The last joined batch has left its memory in torch's cache too.
         return torch.cat(terms)
 
-    def _score(
-        self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None, *, compares: bool
-    ) -> Tensor | None:
-        """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried.
-
-        Training can make the outputs depend on their batch, so each evaluation ``compares`` its first.
-        """
+    def _score(self, x: Tensor, y: Tensor, sizes: list[int], observe: Observer | None) -> Tensor | None:
+        """Return the terms of the joined batches of ``sizes``, or None if fewer must be tried."""
         joined = self._joined if len(sizes) > 1 else None
         try:
-            if joined is not None and compares:
+            if joined is not None and not self._is_compared:
                 with _trial(self._model):
                     outputs = self._model(x)
                     if not joined.compare(outputs, self._model(x[-sizes[-1] :])):
                         return None
+                self._is_compared = True
             else:
                 outputs = self._model(x)
             terms = score_terms(self._loss, outputs, y)

@@ -128,7 +128,10 @@ def make_evaluator[E: Evaluator](
     spread = scoring.enabled
     sampled = None if scoring.test_sample is None else scoring.test_sample.size
     own_test = choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled)
+    # A model that sets attributes may carry state from batch to batch. And the comparison of a joined batch
+    # rewinds the generators, from which a background thread draws its dropout masks.
     rules = context.executors.attributes
+    joins = not ((rules and rules.set_by_forward) or context.config.mode.trains_in_background)
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -140,7 +143,7 @@ def make_evaluator[E: Evaluator](
         spread=spread,
         fits=evaluation_batch(context),
         batch_size=context.config.evaluate.batch_size,
-        joins=not (rules and rules.set_by_forward),  # Such a model may carry state from batch to batch.
+        joins=joins,
         metrics=metrics,
         people=parties.people,
         local=context.config.data.local,
