@@ -435,7 +435,7 @@ def _without_frameworks(
     own = {place: change for place, change in own.items() if not came_with_them(place, change.value)}
     # A function may freeze layers for one call. Only with a flag or a counter can it do so once for all.
     for place, change in own.items():
-        is_counter = isinstance(change.value, int) and not start.lacks(place)
+        is_counter = isinstance(change.value, int) and not (start.lacks(place) and place in set_by_forward)
         if (is_counter or isinstance(change.value, bool)) and not place.is_freezing:
             return own
     return {place: change for place, change in own.items() if not place.is_freezing}

@@ -86,9 +86,9 @@ class _StoredRun:
     def _default_keys(self, submitted: Config) -> list[str]:
         """Return the keys for which the run has the default of an earlier release."""
         keys = [] if "lr" in submitted.training.optimizer.model_fields_set else [_RATE]
-        if _LIMIT not in self.tree:
-            keys.append(_LIMIT)
         run = RunDir(self.path)
+        if _LIMIT not in self.tree or (run.versions.exists() and run.began_through_json()):
+            keys.append(_LIMIT)
         is_older = run.facts().get("format", 0) < 15 if run.versions.exists() else "accept" not in self.tree
         if is_older and isinstance(submitted.data, Files | Npz):  # Those releases wrote these keys out.
             defaults = make_config({})

@@ -1008,6 +1008,17 @@ def test_a_pipeline_takes_a_conjugate_view_and_a_nested_tensor_in_attributes(tmp
     torch.testing.assert_close(odd.state_dict(), plain.state_dict())
 
 
+def test_freezing_lasts_beside_a_counter_that_the_function_creates(tmp_path):
+    def local(model, batches, context):
+        model.calls = getattr(model, "calls", 0) + 1
+        if model.calls == 1:
+            model.body.requires_grad_(False)
+        assert not model.body.weight.requires_grad
+        steps(model, batches, context)
+
+    train(partial(Net, lambda _, hidden: hidden), tmp_path, settings=LOADER, local=local)
+
+
 def test_a_stored_activation_does_not_make_a_functions_freezing_last(tmp_path):
     def stores(net, hidden):
         net.stored = hidden
