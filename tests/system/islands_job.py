@@ -12,6 +12,7 @@ import sys
 import warnings
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 from pathlib import Path
 
 import islands_confined as confined
@@ -376,7 +377,7 @@ CHECKS = {
 def run_rank(rank, folder, names):
     variables = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": RANKS, "LOCAL_WORLD_SIZE": RANKS}
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
-    store = dist.FileStore(str(folder / "store"), RANKS)
+    store = dist.FileStore(str(folder / f"store for {names[0]}"), RANKS)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS, timeout=timedelta(minutes=2))
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     for name in names:
@@ -384,14 +385,15 @@ def run_rank(rank, folder, names):
             print(name, flush=True)
         os.environ.update({key: str(value) for key, value in variables.items()})  # Lightning removes some
         CHECKS[name]()
-    print("passed all checks", flush=True)
 
 
 if __name__ == "__main__":
     assert transformers.Trainer
     digits()  # Both import more modules, which the ranks then share.
     gc.freeze()
-    arguments = Path(sys.argv[1]), sys.argv[2:] or list(CHECKS)
-    multiprocessing.start_processes(run_rank, arguments, RANKS, start_method="fork")
+    # Each gloo group that a check leaves has a thread that polls. Hundreds of them would take all cores.
+    for names in batched(sys.argv[2:] or CHECKS, 8, strict=False):
+        multiprocessing.start_processes(run_rank, (Path(sys.argv[1]), names), RANKS, start_method="fork")
+    print("passed all checks", flush=True)
     if not sys.argv[2:]:
         trainers.tasks_of_srun_divide_the_data_and_one_writes()
