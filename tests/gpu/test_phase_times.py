@@ -26,6 +26,7 @@ def on_gpus(count=1, trace=None):
     return spans
 
 
+@pytest.mark.not_on_null("its kernels finish at once")
 def test_a_phase_that_waits_for_earlier_work_is_not_charged_with_it(tmp_path):
     trace = Trace(0)
     spans = on_gpus(trace=trace)
@@ -47,6 +48,7 @@ def test_a_phase_that_waits_for_earlier_work_is_not_charged_with_it(tmp_path):
     assert encode["ts"] >= train["ts"] + train["dur"] - 1
 
 
+@pytest.mark.not_on_null("its kernels finish at once")
 def test_unfinished_work_of_a_side_stream_counts_once_in_a_later_record():
     spans = on_gpus()
     side = torch.cuda.Stream()
@@ -61,6 +63,7 @@ def test_unfinished_work_of_a_side_stream_counts_once_in_a_later_record():
 
 
 @pytest.mark.gpus(2)
+@pytest.mark.not_on_null("its kernels finish at once")
 def test_a_phase_of_a_split_model_ends_with_its_last_gpu():
     spans = on_gpus(2)
     with spans("train"):
