@@ -196,13 +196,15 @@ def test_the_readmes_script_passes_the_stops_of_the_tour_in_order(tmp_path, monk
         called.setdefault((code.co_qualname, code.co_filename.rpartition("/hpc_fl/")[2]))
         return sys.monitoring.DISABLE
 
+    # Without a cached choice, `auto` would time the loop during the set-up, and might then take vmap.
+    script = blocks(ROOT / "README.md", "python")[0].replace('"epochs": 2', '"epochs": 2, "executor": "loop"')
     monkeypatch.chdir(tmp_path)
     tool = sys.monitoring.PROFILER_ID
     sys.monitoring.use_tool_id(tool, "tour")
     try:
         sys.monitoring.register_callback(tool, sys.monitoring.events.PY_START, note)
         sys.monitoring.set_events(tool, sys.monitoring.events.PY_START)
-        run_block(blocks(ROOT / "README.md", "python")[0], "__main__")
+        run_block(script, "__main__")
     finally:
         sys.monitoring.set_events(tool, 0)
         sys.monitoring.free_tool_id(tool)
