@@ -90,13 +90,15 @@ class PythonState:
         # NumPy gets its seeds through random._urandom. Python's generators call seed(None).
         original_urandom = vars(random)["_urandom"]
         original_seed = random.Random.seed
+        thread = get_ident()  # Another thread, such as the best round's writer, may draw a token meanwhile.
 
         def counted_urandom(size: int) -> Any:
-            self._new_generators += 1
+            if get_ident() == thread:
+                self._new_generators += 1
             return original_urandom(size)
 
         def counted_seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
-            if a is None:
+            if a is None and get_ident() == thread:
                 self._new_generators += 1
             original_seed(generator, a, version)
 

@@ -1,6 +1,8 @@
 """A split model follows the Python values that its forward pass reads, or says why it cannot."""
 
 import random
+import secrets
+import threading
 from copy import deepcopy
 from types import SimpleNamespace
 
@@ -159,6 +161,18 @@ def remember(self, x):
 def test_a_forward_pass_that_no_trace_can_repeat_is_rejected_with_the_cause(layer, cause):
     with pytest.raises(ModelError, match=cause):
         split(around(layer), X)
+
+
+def test_another_threads_random_token_is_no_draw_of_the_model():
+    def beside_a_writer(_, x):
+        writer = threading.Thread(target=secrets.token_hex)  # As the best round's thread names its folder.
+        writer.start()
+        writer.join()
+        return x
+
+    module = around(Apply(beside_a_writer))
+    expected = module(X).detach()
+    torch.testing.assert_close(split(module, X)(X), expected)
 
 
 def test_a_cache_that_the_first_pass_fills_is_no_obstacle(traces):
