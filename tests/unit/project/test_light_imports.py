@@ -122,6 +122,7 @@ def features_in(modules: dict[str, str]) -> set[str]:
     }
 
 
+@pytest.mark.slow  # Its fixture trains several runs, which the recorded cost omits.
 def test_the_readmes_script_imports_no_feature_and_few_lines(imported: dict) -> None:
     assert features_in(imported["readme"]) == set()
     comm = Path(hpc_fl.__file__).parent / "comm"
@@ -130,6 +131,7 @@ def test_the_readmes_script_imports_no_feature_and_few_lines(imported: dict) -> 
     assert sum(file.read_text().count("\n") for file in files if file.suffix == ".py") <= MOST_LINES
 
 
+@pytest.mark.slow
 def test_a_run_imports_its_own_feature_before_the_first_round(imported: dict) -> None:
     expected = set()
     for feature in RUNS:
