@@ -60,5 +60,5 @@ cd -- "$work/checkout"
 ln -s -- "$venv" .venv
 cp -- "$venv"/lib/python3*/site-packages/hpc_fl/_kernels/_cpu*.so kernels
 rm -r build
-: >scripts/setup.sh
+sed -i '/^bash scripts\/setup.sh/d' scripts/test.sh
 bash scripts/test.sh
