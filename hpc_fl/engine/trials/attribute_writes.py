@@ -77,7 +77,7 @@ class AttributeTrial:
                 self.call()
             changes = self.changes()
             plain = plain_places(changes) if keeps_plain else set()
-            counters = self._counters()
+            counters = self.counters()
             expected = self.outputs_with(changes)
             if are_close(expected, self.outputs_with(plain & counters)):
                 return counters
@@ -94,7 +94,7 @@ class AttributeTrial:
             self.call()
             return _tensor_elements(self.changes())
 
-    def _counters(self) -> set[Place]:
+    def counters(self) -> set[Place]:
         """Return the places of the plain values that differ after two equal calls."""
         with trial(self.model.module, weights=False):
             self.call(gradients=True)

@@ -23,6 +23,7 @@ from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.trials.attribute_writes import AttributeTrial
 from hpc_fl.engine.trials.input_caches import require_no_input_cache
 from hpc_fl.engine.trials.module import BuiltModule
+from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import ObjectState, Place
 from hpc_fl.models.state.undo import trial
@@ -145,6 +146,10 @@ def attribute_rules(
         if (batch := store.example(_TRIAL_SAMPLES)) is None:
             return set()
         calls = AttributeTrial(model, start, batch, _private_resets(config), _private_advice(config))
+        if not is_checked:  # A stored run resets its tensors, and only privacy is a reason to refuse it.
+            with suppress(ModelError):
+                return calls.carried(keeps_plain=True)
+            return calls.counters()
         calls.require_no_growth()
         return calls.carried(keeps_plain=keeps == "plain")
 
