@@ -131,8 +131,7 @@ def main(commit: str, runs: str | None = None) -> None:
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(root / "docs" / "examples", folder / "examples", ignore=ignored)
         shutil.copy(root / "slurm" / "train.sbatch", folder)
-        if root.joinpath(API).exists():  # Releases before 0.11.0 had no such list.
-            folder.joinpath("interface.pyi").write_text(interface(root))
+        folder.joinpath("interface.pyi").write_text(interface(root))
         # The release itself says what it takes.
         command = [sys.executable, str(HERE / "write_settings.py"), str(folder)]
         subprocess.run(command, cwd=root, check=True, env=os.environ | {"PYTHONPATH": str(root)})

@@ -178,6 +178,16 @@ def test_the_last_releases_examples_still_run(tmp_path: Path, silent) -> None:
 
 
 @pytest.mark.slow
+def test_ordinary_programs_reach_the_losses_of_the_last_release(tmp_path: Path, silent) -> None:
+    """Another processor rounds differently, so the losses need not be bitwise identical."""
+    silent.append("topk sends an average element only every 100 rounds")
+    (recorded,) = RELEASED.glob("*/results.json")
+    start([str(RELEASED / "ordinary_programs.py")], tmp_path, ranks=2)
+    reached = json.loads((tmp_path / "losses.json").read_text())
+    assert reached == pytest.approx(json.loads(recorded.read_text())["programs"], rel=1e-3)
+
+
+@pytest.mark.slow
 def test_force_field_example_learns_the_forces(tmp_path: Path) -> None:
     start([str(EXAMPLES / "force_field.py")], tmp_path, ranks=2)
     (run_dir,) = (tmp_path / "runs").iterdir()

@@ -23,8 +23,6 @@ pytestmark = pytest.mark.every_case
 ROOT: Final = Path(__file__).resolve().parents[3]
 (RELEASE,) = (file.parent for file in ROOT.glob("tests/released/*/interface.pyi"))
 
-REMOVED: Final = re.compile(r"hpc_fl\.strategies\.\w+ \.(correction|begin|bereave|offer|settle|overlaps):")
-"""Members that no page of the release showed. The changelog gives their upgrade step."""
 _BREAKS: Final = {
     griffe.BreakageKind.OBJECT_CHANGED_KIND,
     griffe.BreakageKind.OBJECT_REMOVED,
@@ -99,7 +97,7 @@ def has(kind: Any, name: str) -> bool:
 
 
 def test_programs_find_what_they_call(today: Any) -> None:
-    found = [line for line in problems(RELEASE, today) if not REMOVED.match(line)]
+    found = list(problems(RELEASE, today))
     assert not found, "\n".join(found)
 
 

@@ -19,10 +19,12 @@ parser.add_argument("--steps", type=int, default=120)
 parser.add_argument("--checkpoint", type=Path, help="Resume from this file if it exists, and write it.")
 args = parser.parse_args()
 
-device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+device = torch.device(f"cuda:{int(os.environ['LOCAL_RANK']) % gpus}" if gpus else "cpu")
 if device.type == "cuda":
     torch.cuda.set_device(device)
-dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+# NCCL refuses ranks that share a GPU.
+dist.init_process_group("nccl" if gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")) else "gloo")
 rank, ranks, data = dist.get_rank(), dist.get_world_size(), digits()
 x, y = (torch.from_numpy(one).to(device) for one in data.train.rows(np.arange(rank, len(data.train), ranks)))
 

@@ -318,6 +318,10 @@
 - {training: {loss: hinge}}
 - {training: {loss: mse}}
 - {training: {loss: bce}}
+- {training: {loss: python}}
+- {training: {ignore_label: 1}}
+- {training: {ignore_label: 8}}
+- {training: {ignore_label: null}}
 - {training: {executor: auto}}
 - {training: {executor: loop}}
 - {training: {executor: vmap}}
@@ -342,6 +346,8 @@
 - {training: {batches: loader}}
 - {training: {batches: converted}}
 - {training: {batches: null}}
+- {limit_lr: true}
+- {limit_lr: false}
 - {parallel: {}}
 - {parallel: {stages: 1}}
 - {parallel: {stages: 8}}

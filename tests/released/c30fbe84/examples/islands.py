@@ -10,17 +10,16 @@ import numpy as np
 import torch
 from torch import distributed as dist
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.data import digits
-from hpc_fl.optimizers import DiLoCo
+from hpc_fl.optimizers import DiLoCo, party_mesh
 
 ISLANDS = 2
 device, ranks = "cuda" if torch.cuda.is_available() else "cpu", int(os.environ["WORLD_SIZE"])
-mesh = init_device_mesh(device, (ISLANDS, ranks // ISLANDS), mesh_dim_names=("across", "inside"))
+mesh = party_mesh(ranks // ISLANDS, device=device)  # its dimensions are "across" and "inside" the islands
 rank, data = dist.get_rank(), digits()
 
 torch.manual_seed(0)  # all islands begin with the same parameters
