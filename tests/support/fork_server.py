@@ -45,7 +45,7 @@ _SPARE_DESCRIPTORS = 500
 
 @contextmanager
 def serving():
-    """Start a server and yield its address. Clients may connect at once, and wait for its imports."""
+    """Start a server, and yield its address once it has imported the modules."""
     with tempfile.TemporaryDirectory(prefix="forks-") as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{folder}/socket")
         listener.listen(128)
@@ -54,11 +54,11 @@ def serving():
         variables |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}  # read during the import
         command = [sys.executable, __file__, str(listener.fileno())]
         shared = [listener.fileno()]
-        with subprocess.Popen(
-            command, env=variables, stdin=subprocess.PIPE, pass_fds=shared, process_group=0
-        ) as server:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, env=variables, pass_fds=shared, process_group=0, **pipes) as server:
             listener.close()
             try:
+                server.stdout.readline()  # The imports must not count as the cost of the first test.
                 yield f"{folder}/socket"
             finally:
                 server.kill()
@@ -91,9 +91,17 @@ def _leak_modules(names):
     ctypes.pythonapi.Py_IncRef(ctypes.py_object([sys.modules.pop(name, None) for name in names]))
 
 
+def _reap_forks(*_):
+    """Wait for the forks that have ended. Their CPU time then counts as the server's, for costs.py."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
 def _accept_in_a_fork(listener):
     """Serve until standard input closes. Return only in a fork, with the connection to its client."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, _reap_forks)
+    print("ready", flush=True)
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
         connection, _ = listener.accept()
         if not os.fork():
