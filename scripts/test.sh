@@ -58,6 +58,7 @@ if [[ "${1:-}" == --null-cuda ]]; then
 fi
 
 all=true
+new_record=
 pytest=(.venv/bin/python -m pytest --durations=8)
 case "${1:-}" in
 --all) ;;
@@ -65,7 +66,11 @@ case "${1:-}" in
 --record)
     pytest+=(--ignore-costs --record-costs)
     # A run of all tests starts afresh, so that the costs of deleted tests go.
-    (($# > 1)) || printf '{}\n' >tests/support/costs.json
+    if (($# == 1)); then
+        new_record="$(mktemp)"
+        printf '{}\n' >"$new_record"
+        pytest+=(--record-into="$new_record")
+    fi
     ;;
 *) all=false ;;
 esac
@@ -118,23 +123,14 @@ run_quick_tests() {
     finish_tests
 }
 
+# The workers take whole files from one queue, the longest first; see tests/support/schedule.py. Many tests wait for
+# daemons and timeouts, so there is one more worker than there are cores.
 run_all_tests() {
-    local waiting=(tests/system/test_{slurm,elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
-    local mpi=(tests/system/test_{checkpoint_memory,cluster_doctor,examples,horovod,mpich,mpirun,probe,tutorial}.py)
-    local kernels=tests/unit/compression
-    # Tests that mostly wait for daemons and timeouts run beside the single-process tests.
-    start_tests 0 "${waiting[@]}"
-    # Single-process tests run on all cores, with one thread each. The longest files come first.
-    OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit --ignore=$kernels
-    finish_tests
-    # The stand-in GPUs change torch for the whole process, so the device tests get their own. It fills the time in
-    # which the other programs start, end or wait. More would slow the many short messages of their ranks.
-    OMP_NUM_THREADS=1 start_tests 0 tests/gpu
-    run_tests "${mpi[@]}"
-    # The kernels' tests have no time limits, so they use the processor time that the remaining programs leave idle.
-    OMP_NUM_THREADS=1 start_tests 10 -o faulthandler_timeout=0 tests/simt $kernels
-    run_tests tests/system "${waiting[@]/#/--ignore=}" "${mpi[@]/#/--ignore=}"
-    finish_tests
+    local -x OMP_NUM_THREADS=1
+    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
+    start_tests 0 tests/gpu
+    run_tests -n "$(($(OMP_NUM_THREADS='' nproc) + 1))" --dist loadgroup --no-loadscope-reorder \
+        tests/parallel tests/simt tests/system tests/unit
     finish_tests
 }
 
@@ -142,13 +138,12 @@ bash scripts/setup.sh dev
 check ruff check .
 check ruff format --check .
 if $all; then
-    # mypy and the docs take minutes of one core, so they use the processor time that the tests leave idle. Most of
-    # mypy's time goes to torch. It checks its cache against each file's hash, so all checkouts can share one.
+    # Most of mypy's time goes to torch. It checks its cache against each file's hash, so all checkouts can share one.
     types="$(mktemp)"
-    nice -n 19 .venv/bin/python -m mypy --cache-dir "${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/mypy" >"$types" 2>&1 &
+    .venv/bin/python -m mypy --cache-dir "${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/mypy" >"$types" 2>&1 &
     mypy=$!
     manual="$(mktemp)"
-    nice -n 19 bash scripts/docs.sh build >"$manual" 2>&1 &
+    bash scripts/docs.sh build >"$manual" 2>&1 &
     docs=$!
     # The tests report whatever could not be installed.
     bash scripts/install_test_tools.sh &
@@ -161,6 +156,9 @@ if (($#)); then
     run_tests "$@"
 elif $all; then
     run_all_tests
+    if [[ -n "$new_record" ]]; then
+        cat -- "$new_record" >tests/support/costs.json && rm -f -- "$new_record"
+    fi
 else
     run_quick_tests
     printf '%s\n' '== left out (bash scripts/test.sh --all runs them):' \

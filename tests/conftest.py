@@ -14,7 +14,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-from support import costs, fork_server, grids
+from support import costs, fork_server, grids, schedule
 from support.device_selection import hide_gpus, only_device_tests
 from support.real_libraries import install_apart
 from support.released_runs import ReleasedRuns
@@ -41,6 +41,9 @@ _STARTUP = str(Path(__file__).parent / "support" / "startup")
 _CHECKOUT = str(Path(__file__).parents[1])
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _STARTUP, _CHECKOUT]))
 
+# The benchmarks and the product's launcher start ranks without support.jobs.
+os.environ.update(OMPI_MCA_threads_pthreads_yield_strategy="nanosleep")
+
 # Sites must reach a test's lead directly, and never through the machine's proxy.
 for _name in ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"):
     os.environ.pop(_name, None)
@@ -61,6 +64,7 @@ def pytest_addoption(parser):
         "--ignore-costs", action="store_true", help="also run the cases that CI finds too costly"
     )
     parser.addoption("--record-costs", action="store_true", help="update tests/support/costs.json")
+    parser.addoption("--record-into", type=Path, default=costs.FILE, help="update this JSON file instead")
 
 
 def pytest_report_header(config):
@@ -77,7 +81,7 @@ def pytest_terminal_summary(terminalreporter):
 
 def pytest_configure(config):
     if config.getoption("record_costs"):
-        config.pluginmanager.register(costs.Recorder())
+        config.pluginmanager.register(costs.Recorder(config.getoption("record_into")))
     for marker in grids.MARKERS:
         config.addinivalue_line("markers", marker)
     # A waking thread would otherwise preempt the holder of the interpreter lock, only to wait for that lock.
@@ -92,7 +96,8 @@ def pytest_collection_modifyitems(config, items):
     """Reduce the grids before `-m` and `-k` select, so that neither changes which cases a test has."""
     selected = grids.select(items, by_cost=not config.getoption("ignore_costs"))
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))
-    items[:] = selected
+    # xdist sets this option in its workers.
+    items[:] = schedule.longest_first(selected) if config.getoption("loadgroup", False) else selected
 
 
 @pytest.hookimpl(wrapper=True)
@@ -107,7 +112,8 @@ def pytest_collection():
 
 
 def pytest_unconfigure():
-    gc.unfreeze()  # Triton would report its frozen objects as leaks.
+    if sys.modules.get("triton") is not None:
+        gc.unfreeze()  # Triton would report its frozen objects as leaks.
 
 
 @pytest.hookimpl(wrapper=True)

@@ -5,7 +5,7 @@ import re
 import pytest
 from support import jobs, recipes
 
-pytestmark = [pytest.mark.slow, pytest.mark.gpus(2), pytest.mark.standin, pytest.mark.not_in_ci]
+pytestmark = [pytest.mark.slow, pytest.mark.gpus(2), pytest.mark.standin]
 
 PORTABLE_KERNELS = """
 import sys, types
@@ -18,7 +18,8 @@ sys.modules["triton"] = None
 @pytest.mark.usefixtures("mpi")
 def test_the_adapter_of_a_split_run_generates_the_tuned_answer(tmp_path, real_libraries, silent):
     silent.append("could not be built layer by layer")  # as with every quantising loader
-    variables = real_libraries("trl", "bitsandbytes")
+    # bitsandbytes would spend minutes on compiling those operators.
+    variables = real_libraries("trl", "bitsandbytes") | {"TORCHDYNAMO_DISABLE": "1"}
     recipes.write_samples(tmp_path / "samples", 8)
     recipes.save_llama(tmp_path / "llama", tmp_path / "samples")
     call = ["samples/chats", "--model=llama", "--run-dir=sft", "--set", "parallel.stages=2", "rounds=2"]

@@ -10,7 +10,7 @@ from laws.batch_runs import QUIET, weights
 
 import hpc_fl
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.not_in_ci]
+pytestmark = pytest.mark.gpus(2)
 
 SAMPLES = 7  # The last batch is short.
 GENERATOR = torch.Generator().manual_seed(0)

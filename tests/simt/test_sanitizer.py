@@ -41,7 +41,6 @@ def run_sanitized(folder: Path, laws: Iterable[str]) -> "subprocess.CompletedPro
 
 
 @pytest.mark.slow
-@pytest.mark.alternates(1)
 def test_no_kernel_accesses_out_of_bounds(tmp_path: Path, need: Callable[[object, str], None]) -> None:
     need(shutil.which("g++"), "g++")
     build(tmp_path, sanitize=True)

@@ -8,10 +8,10 @@ Markers reduce a grid first:
 
 The recorded costs (costs.py) decide among the rest. A case without a record always runs.
 
-- The quick tests are fixed: each file's cheapest cases within a budget. The others are marked slow.
-  ``@pytest.mark.quick`` makes a costly test quick.
-- CI adds cases that :data:`SEED` draws from each function, within a budget, and at least one.
-  ``every_case``, ``not_in_ci`` and ``alternates`` overrule the draw.
+- The quick tests are fixed: each file's cheapest cases, within an equal share of one budget. The others are
+  marked slow. ``@pytest.mark.quick`` makes a costly test quick.
+- CI adds every cheap case, and those that :data:`SEED` draws from each function, within a budget and at
+  least one. ``every_case`` and ``not_in_ci`` overrule the draw.
 """
 
 import heapq
@@ -27,20 +27,20 @@ import pytest
 from support import costs
 
 FULL = os.environ.get("HPC_FL_FULL_GRIDS") == "1"
-SEED = 15
+SEED = 16
 """Draws CI's cases. It is the number of releases in tests/released, so each release advances it."""
 _FIXED_SEED = 0
 # tests/README.md has the time limits that these budgets serve.
+QUICK_SECONDS = 120
+CHEAP_SECONDS = 0.3
 FUNCTION_SECONDS = 0.3
 SHORT_LIST_SECONDS = 0.7
 SHORT_LIST = 5
 """So few cases are usually different scenarios, and not one path with other numbers. They get more time."""
-FILE_SECONDS = 0.5
 NEVER_QUICK = ("slow", "root", "horovod", "mpich")
 MARKERS = (
     "every_case: CI runs each case, whatever it costs",
     "not_in_ci: runs only with --ignore-costs or in a full run, unless it is also marked every_case",
-    "alternates(turn): CI runs this long job only while the seed is even (0), or odd (1)",
     "quick: is among the quick tests, whatever it costs",
     "pairwise: each pair of the parameters' values runs at least once",
     "wide(*names, times=1): each value of the named parameters, by default of all, runs this often",
@@ -71,7 +71,7 @@ def select(items, *, by_cost=True):
             kept.update(cases)
         elif not by_cost:
             kept.update(_cover(cases, _FIXED_SEED), _cover(cases, SEED))
-        elif _has_turn(cases[0]):
+        elif _is_in_ci(cases[0]):
             kept.update(_drawn_cases(cases, quick))
     selected = [item for item in items if item in kept]
     for item in selected:
@@ -80,10 +80,7 @@ def select(items, *, by_cost=True):
     return selected
 
 
-def _has_turn(case):
-    """Return whether CI runs the case's function under the present seed."""
-    if alternates := case.get_closest_marker("alternates"):
-        return alternates.args[0] == SEED % 2
+def _is_in_ci(case):
     return bool(case.get_closest_marker("every_case")) or not case.get_closest_marker("not_in_ci")
 
 
@@ -99,7 +96,7 @@ def _quick_cases(functions):
     quick = set()
     cases_by_file = defaultdict(list)
     for cases in functions:
-        if cases[0].get_closest_marker("alternates") or not _has_turn(cases[0]):
+        if not _is_in_ci(cases[0]):
             continue
         cover = _cover(cases, _FIXED_SEED)
         for case in costs.within(cover, _budget(cover), at_least=1):
@@ -109,8 +106,9 @@ def _quick_cases(functions):
                 quick.add(case)
             else:
                 cases_by_file[case.path].append(case)
+    file_seconds = costs.share_of_a_file(QUICK_SECONDS)
     for cases in cases_by_file.values():
-        quick.update(costs.within(cases, FILE_SECONDS))
+        quick.update(costs.within(cases, file_seconds))
     return quick
 
 
@@ -128,7 +126,8 @@ def _drawn_cases(cases, quick):
     candidates.sort(key=lambda case: random.Random(f"{SEED} {case.nodeid}").random())
     for place, case in enumerate(candidates):
         seconds = recorded.get(case, typical_seconds)
-        if place == 0 or seconds <= left:  # Otherwise a case above the budget would never run.
+        # The first case runs at any cost, because otherwise a case above the budget would never run.
+        if place == 0 or seconds <= max(left, CHEAP_SECONDS):
             drawn.append(case)
             left -= seconds
     return drawn

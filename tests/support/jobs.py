@@ -15,11 +15,16 @@ import pytest
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
 ROOT = Path(__file__).parents[2]
-TIME_LIMIT = 300.0
+TIME_LIMIT = 600.0
 PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests", Path(__file__).with_name("startup"))))
 """For programs on the hosts of a virtual cluster."""
 PYTEST = ("-m", "pytest", "-p", "no:cacheprovider", "-q", "-x", "--color=no")
 """Python's arguments for a pytest session of which every rank runs a copy."""
+SLEEPING_RANKS = {
+    "OMPI_MCA_mpi_yield_when_idle": "1",
+    "OMPI_MCA_threads_pthreads_yield_strategy": "nanosleep",
+}
+"""A waiting rank sleeps. One that only yields its core still spins on it, and starves the tests beside it."""
 
 
 def start(command, folder=ROOT, **variables):
@@ -28,7 +33,8 @@ def start(command, folder=ROOT, **variables):
     env = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMIX_"))}
     paths = [variables.pop("PYTHONPATH", None), env.get("PYTHONPATH"), str(ROOT)]
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    env["OMPI_MCA_mpi_yield_when_idle"] = "1"  # Waiting ranks leave the cores to the tests beside them.
+    env |= SLEEPING_RANKS
+    env.pop("OMP_NUM_THREADS", None)  # It is for pytest's processes. A job has its default, as a user's does.
     return subprocess.Popen(
         command, cwd=folder, env=env | variables, process_group=0, text=True, errors="replace",
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

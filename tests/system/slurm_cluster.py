@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from support.jobs import free_ports
+from support.jobs import SLEEPING_RANKS, free_ports
 
 _PROGRAMS: Final = {"munged": "munge", "slurmctld": "slurmctld", "slurmd": "slurmd", "sbatch": "slurm-client"}
 _UP_WITHIN: Final = 120.0
@@ -94,8 +94,8 @@ class SlurmCluster:
         self._nodes = nodes
         self._stack = ExitStack()
         self.environment: Mapping[str, str] = {
-            **{k: v for k, v in os.environ.items() if not k.startswith(("OMPI_", "PMIX_", "SLURM_"))},
-            "OMPI_MCA_mpi_yield_when_idle": "1",
+            **{k: v for k, v in os.environ.items() if not k.startswith(("OMP_", "OMPI_", "PMIX_", "SLURM_"))},
+            **SLEEPING_RANKS,
             "PATH": _path(),
             "SLURM_CONF": str(folder / "slurm.conf"),
         }

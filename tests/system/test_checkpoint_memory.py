@@ -10,7 +10,6 @@ from support.jobs import mpirun
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
-@pytest.mark.alternates(1)
 def test_no_rank_holds_a_copy_of_even_one_layer(tmp_path):
     """Each of the two ranks has one layer of 67 MB. The chunks in flight take up to 35 MB of the heap."""
     code, output = mpirun(2, Path(__file__).with_name("checkpoint_memory.py"), tmp_path)

@@ -99,7 +99,6 @@ def test_a_single_process_says_that_its_own_setting_leaves_the_gpus_idle(tmp_pat
 
 
 @pytest.mark.root
-@pytest.mark.alternates(0)
 def test_a_slow_link_between_nodes_is_found(need, tmp_path):
     reason = netns.unavailable_reason("20mbit")
     need(not reason, reason)

@@ -91,7 +91,6 @@ def desk(tmp_path):
         yield Desk(tmp_path, stack)
 
 
-@pytest.mark.alternates(0)
 def test_a_run_outlives_its_workers_and_its_launcher(desk):
     (desk.folder / "slow.py").write_text(LOSS)
     endless = [*SETTINGS, "training.loss=slow:loss", "rounds=100000", "--run-dir", "run"]

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.usefixtures("forked")
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
-@pytest.mark.alternates(0)
 def test_every_codec_trains(tmp_path: Path) -> None:
     script = Path(__file__).with_name("every_codec.py")
     cache = str(tmp_path / "cache")

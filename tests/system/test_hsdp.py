@@ -10,7 +10,6 @@ from support.jobs import ROOT, run
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 
 
-@pytest.mark.alternates(0)
 def test_sharded_models_match_plain_hsdp_resume_and_reject_misfits(tmp_path):
     command = [sys.executable, str(Path(__file__).with_name("hsdp_job.py")), str(tmp_path)]
     code, output = run(command, seconds=900, PYTHONPATH=os.pathsep.join(map(str, (ROOT, ROOT / "tests"))))

@@ -16,7 +16,6 @@ EXAMPLES_BY_TEXT = {
 LOSS_LINE = r"round (\d+), party (\d) with \d+ rows: loss (\d+\.\d{6})"
 
 
-@pytest.mark.alternates(0)
 def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):
     command = [sys.executable, str(Path(__file__).with_name("islands_job.py")), str(tmp_path)]
     code, output = run(command, seconds=600, PYTHONPATH=os.pathsep.join(map(str, (ROOT, ROOT / "tests"))))

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 @pytest.mark.slow
-@pytest.mark.alternates(0)
 def test_training_does_not_depend_on_how_far_mpi_can_count():
     assert_tests_pass(2, "tests/system/scaled_counts.py", seconds=800)
 

@@ -52,7 +52,6 @@ def copy_tiny_recipe(folder):
     (folder / "token_classes.yaml").write_text(yaml.safe_dump(settings))
 
 
-@pytest.mark.alternates(1)
 def test_a_recipe_goes_from_its_plan_to_a_table_a_scaling_plot_and_an_export(cluster, tmp_path):
     built, _ = wheel.build(tmp_path / "sources")
     program = wheel.install(built, tmp_path / "installed")

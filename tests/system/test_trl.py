@@ -17,14 +17,12 @@ def with_trl(real_libraries):
     return variables | {"PYTHONPATH": os.pathsep.join([str(ROOT), variables["PYTHONPATH"]])}
 
 
-@pytest.mark.alternates(0)
 def test_federate_confines_or_refuses_each_trainer(with_trl, tmp_path):
     code, output = torchrun(4, JOB, folder=tmp_path, seconds=600, **with_trl)
     assert code == 0, output
     assert output.count("passed all checks") == 4, output
 
 
-@pytest.mark.alternates(0)
 def test_grpo_and_rloo_train_in_a_local_function_that_follows_the_advice(with_trl, tmp_path):
     code, output = run([sys.executable, str(JOB), "local"], tmp_path, 600, **with_trl)
     assert code == 0, output

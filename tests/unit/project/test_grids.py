@@ -4,7 +4,7 @@ from itertools import combinations, product
 from types import SimpleNamespace
 
 import pytest
-from support import costs, grids
+from support import costs, grids, schedule
 from support.jobs import ROOT
 
 COMMITTED_SEED = grids.SEED
@@ -82,7 +82,7 @@ def timed(monkeypatch):
     monkeypatch.setattr(costs, "seconds_of", lambda case: case.values[0])
     monkeypatch.setattr(grids, "FUNCTION_SECONDS", 5)
     monkeypatch.setattr(grids, "SHORT_LIST_SECONDS", 10)
-    monkeypatch.setattr(grids, "FILE_SECONDS", 3)
+    monkeypatch.setattr(costs, "share_of_a_file", lambda _: 3)
 
     def tiers(seconds, *markers, **options):
         cases = grids.select([Case((one,), *markers) for one in seconds], **options)
@@ -132,14 +132,26 @@ def test_each_release_advances_the_seed():
     assert len(list(ROOT.glob("tests/released/*/keys.txt"))) == COMMITTED_SEED
 
 
-def test_long_jobs_alternate_and_a_benchmark_keeps_only_its_short_run(timed, monkeypatch):
+def test_a_benchmark_keeps_only_its_short_run(timed):
     assert timed([1], pytest.mark.not_in_ci) == ([], [])
     assert timed([1], pytest.mark.not_in_ci, pytest.mark.every_case) == ([1], [1])
     assert timed([1], pytest.mark.not_in_ci, by_cost=False) == ([1], [])
-    for seed in (2, 3):
+
+
+def test_only_the_tests_of_benchmarks_stay_out_of_ci():
+    files = [file for file in ROOT.glob("tests/*/**/test_*.py") if "mark.not_in_ci" in file.read_text()]
+    others = {file.name for file in files if file.parent.name != "bench"}
+    assert others == {"test_pretrained_benchmark.py", "test_grids.py"}
+
+
+def test_ci_runs_every_cheap_case_beyond_the_budget_of_its_function(timed, monkeypatch):
+    monkeypatch.setattr(grids, "CHEAP_SECONDS", 2)
+    cheap = [1 + place / 20 for place in range(21)]
+    for seed in range(10):
         monkeypatch.setattr(grids, "SEED", seed)
-        assert timed([1], pytest.mark.alternates(seed % 2)) == ([1], [])
-        assert timed([1], pytest.mark.alternates(1 - seed % 2)) == ([], [])
+        in_ci, _ = timed([*cheap, 6, 7, 8])
+        assert set(cheap) <= set(in_ci)
+        assert len(in_ci) <= len(cheap) + 1
 
 
 def test_markers_and_options_overrule_the_costs(timed, monkeypatch):
@@ -149,3 +161,23 @@ def test_markers_and_options_overrule_the_costs(timed, monkeypatch):
     assert timed([90, 1], by_cost=False) == ([90, 1], [1])
     monkeypatch.setattr(grids, "FULL", True)
     assert timed([90, 1]) == ([90, 1], [1])
+
+
+def test_the_queue_has_the_tests_for_root_together_and_then_the_longest_files(monkeypatch):
+    monkeypatch.setattr(costs, "seconds_of", lambda case: case.values[1])
+    rows = [("a", 3), ("a", 1), ("b", 2), ("b", 2.5), ("b", 0), ("c", None), ("d", 0.1), ("e", 5)]
+    for_root = [("b", 0), ("d", 0.1)]
+    cases = [Case(row, *([pytest.mark.root] if row in for_root else [])) for row in rows]
+    for case in cases:
+        case.nodeid = f"{case.values[0]}::test"
+    queue = [(*case.markers["xdist_group"].args, case.values[1]) for case in schedule.longest_first(cases)]
+    assert queue == [
+        ("root", 0),
+        ("root", 0.1),
+        ("e", 5),
+        ("b", 2),
+        ("b", 2.5),
+        ("a", 3),
+        ("a", 1),
+        ("c", None),
+    ]

@@ -8,6 +8,7 @@ import tomllib
 
 import pytest
 from laws import dense_laws
+from support import jobs
 from support.jobs import ROOT
 
 INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
@@ -108,15 +109,28 @@ def test_ci_installs_everything_and_selects_every_test_folder(run_script):
     assert {call.split()[0] for call in calls} >= {*INSTALLERS, "docs.sh"}
     assert not [call for call in calls if "-m not" in call]
     selected = {word for call in calls if "-m pytest" in call for word in call.split()}
-    ignored = {word.removeprefix("--ignore=") for word in selected if word.startswith("--ignore=")}
     folders = {f"tests/{file.relative_to(ROOT).parts[1]}" for file in ROOT.glob("tests/*/**/test_*.py")}
     # tests/system/test_horovod.py runs the remaining folder under mpirun.
-    assert (folders | ignored) - selected == {"tests/parallel_horovod"}
+    assert folders - selected == {"tests/parallel_horovod"}
 
 
-@pytest.mark.parametrize(
-    "step", ["ruff check", "mypy", "build", "tests/simt", "tests/gpu", "=8 tests/system/test_slurm.py"]
-)
+def test_ci_has_one_queue_and_a_session_for_the_devices(run_script):
+    _, calls = run_script(".ci/run", OMP_NUM_THREADS="1")
+    devices, queue = sorted((call for call in calls if "-m pytest" in call), key=len)
+    assert devices.endswith("=8 tests/gpu")
+    assert f"-n {len(os.sched_getaffinity(0)) + 1} --dist loadgroup --no-loadscope-reorder" in queue
+
+
+@pytest.mark.slow
+def test_plain_pytest_collects_every_folder():
+    """CI's sessions each collect a part, and would not notice two files that are imported under one name."""
+    code, output = jobs.run([sys.executable, *jobs.PYTEST, "--collect-only"], seconds=800)
+    assert code == 0, output[-4000:]
+    collected = {line.split("/")[1] for line in output.splitlines() if line.startswith("tests/")}
+    assert collected == {file.relative_to(ROOT).parts[1] for file in ROOT.glob("tests/*/**/test_*.py")}
+
+
+@pytest.mark.parametrize("step", ["ruff check", "mypy", "build", "tests/simt", "tests/gpu", "tests/system"])
 def test_a_failed_step_fails_the_run_without_stopping_it(run_script, step):
     done, calls = run_script("scripts/test.sh", "--all", FAIL=step)
     assert done.returncode != 0

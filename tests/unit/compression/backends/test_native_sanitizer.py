@@ -77,7 +77,6 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-@pytest.mark.alternates(1)
 def test_no_kernel_accesses_out_of_bounds(objects: dict[str, Path], tmp_path: Path) -> None:
     done = run(linked(objects.values(), tmp_path), 100)
     assert done.returncode == 0, done.stderr[-4000:]
