@@ -279,6 +279,11 @@ def _tokenizer(name: str) -> Tokenizer:
         raise DataError(
             f"data.tokenizer: {name} needs the package tokenizers: run `pip install 'hpc_fl[text]'`"
         ) from error
+    if not tokenizers.__version__.startswith("0."):
+        raise DataError(
+            f"data.tokenizer: {name} needs tokenizers below 1.0, but {tokenizers.__version__} is installed: "
+            "run `pip install 'tokenizers<1'`"
+        )
     try:
         if Path(name).is_dir():
             loaded = tokenizers.Tokenizer.from_file(str(Path(name) / "tokenizer.json"))

@@ -2,6 +2,7 @@
 
 import re
 import sys
+import tomllib
 from math import log
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 import torch
 from laws import batch_runs
 from laws.training_laws import config, params_of, run
+from packaging.requirements import Requirement
 from rich.console import Console
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -160,6 +162,15 @@ def test_a_hugging_face_tokenizer_encodes_the_documents(tmp_path: Path) -> None:
     assert data.train.rows(np.array([0]))[1][0, :5].tolist() == [2, 3, 0, 1, 2]
     with pytest.raises(DataError, match=r"data.tokenizer: .*own cannot be loaded .*tokenizer.json"):
         text(tokenizer=str(tmp_path / "own"))
+
+
+def test_tokenizers_1_is_outside_the_extra_and_is_refused_with_the_remedy(monkeypatch):
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    (requirement,) = map(Requirement, project["optional-dependencies"]["text"])
+    assert "1.0.1" not in requirement.specifier
+    monkeypatch.setattr("tokenizers.__version__", "1.0.1")
+    with pytest.raises(DataError, match="pip install 'tokenizers<1'"):
+        text(tokenizer="gpt2")
 
 
 def test_without_the_package_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
