@@ -256,6 +256,14 @@ class ParameterMixer:
             if errors:
                 raise errors[0]
 
+    def restart_if_among(self, tensors: Sequence[Tensor]) -> None:
+        """Forget the neighbours' copies if ``tensors``, which all ranks overwrite, has a mixed parameter."""
+        # The entries of a state_dict are other objects than the parameters.
+        addresses = {(tensor.device, tensor.data_ptr()) for tensor in tensors if tensor.numel()}
+        if any((param.device, param.data_ptr()) in addresses for param in self.parameters):
+            self._require_agreement()
+            self._disconnect()  # A codec would pull the parameters back to these copies.
+
     def leave(self) -> None:
         """Answer the vote of any rank whose ``join()`` has failed. All ranks call this as they shut down."""
         with suppress(ValueError):  # The ranks that disagreed have had their error.

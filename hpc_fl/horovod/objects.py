@@ -17,7 +17,7 @@ from hpc_fl.core.slots import as_bytes
 from hpc_fl.horovod.encoding import Decoder, Encoder
 from hpc_fl.horovod.gather import allgather, broadcast_, broadcast_async_
 from hpc_fl.horovod.places import rank
-from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set, is_waiting, uses_store
+from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set, is_waiting, uses_store, world
 from hpc_fl.optimizers.buckets.bucket import give_placeholders
 
 
@@ -25,6 +25,8 @@ def broadcast_parameters(
     params: Mapping[str, Tensor] | Iterable[Any], root_rank: int, process_set: ProcessSet = global_process_set
 ) -> None:
     """Overwrite tensors with the root's, in place. Every rank of the set must call this.
+
+    Gossip on these tensors starts again from their new values.
 
     Args:
         params: ``model.state_dict()``, ``model.named_parameters()`` or ``model.parameters()``. Entries that
@@ -41,11 +43,12 @@ def broadcast_parameters(
         return
     pairs = sorted(params.items()) if isinstance(params, Mapping) else list(params)
     # An entry is (name, tensor), or a bare tensor from model.parameters().
-    tensors = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
+    entries = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
+    tensors = [entry for entry in entries if isinstance(entry, Tensor)]
 
     in_flight = []
     with torch.no_grad():
-        for number, tensor in enumerate(entry for entry in tensors if isinstance(entry, Tensor)):
+        for number, tensor in enumerate(tensors):
             contiguous = tensor.detach().contiguous()
             request = broadcast_async_(contiguous, root_rank, f"of parameter {number}", process_set)
             in_flight.append((tensor, contiguous, request))
@@ -53,6 +56,11 @@ def broadcast_parameters(
             engine_of(process_set).wait(request)
             if contiguous.data_ptr() != tensor.data_ptr():  # contiguous() has made a copy
                 tensor.copy_(contiguous)
+
+    mixers = [mixer for engine in world().engines.values() for mixer in engine.mixers]
+    for mixer in mixers:
+        if set(mixer.members.ranks) <= set(process_set.ranks or ()):  # All its ranks must restart together.
+            mixer.restart_if_among(tensors)
 
 
 def broadcast_optimizer_state(

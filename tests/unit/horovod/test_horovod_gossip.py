@@ -306,3 +306,31 @@ def test_the_original_optimizer_shares_a_state_that_the_wrapper_has_loaded(topol
         return original.state_dict()["state"][0]["step"]
 
     assert on_ranks(2, work) == [2, 2]
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS)
+def test_weights_that_are_loaded_and_broadcast_stay(compression):
+    def work():
+        model = network(40)
+        optimizer = gossiping(SGD(model.parameters(), 0.3), COMPRESSIONS[compression])
+        train(model, optimizer, range(20))
+        model.load_state_dict(network(40).state_dict())
+        hvd.broadcast_parameters(model.state_dict(), 0)
+        optimizer.param_groups[0]["lr"] = 1e-7
+        train(model, optimizer, range(5))
+        torch.testing.assert_close(values(model), values(network(40)), rtol=0, atol=1e-5)
+
+    on_ranks(3, work)
+
+
+def test_a_broadcast_of_other_tensors_leaves_the_gossip_alone():
+    def work(broadcasts):
+        model = network()
+        optimizer = gossiping(SGD(model.parameters(), 0.3), COMPRESSIONS["topk"])
+        for step in range(4):
+            train(model, optimizer, [step])
+            if broadcasts:
+                hvd.broadcast_parameters(network().state_dict(), 0)
+        return values(model)
+
+    assert torch.equal(on_ranks(3, lambda: work(True))[1], on_ranks(3, lambda: work(False))[1])

@@ -11,7 +11,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit
 from hpc_fl.errors import CheckpointError, CodecError, ConfigError
-from hpc_fl.optimizers import FedAvg
+from hpc_fl.optimizers import DiLoCo, FedAvg
 from hpc_fl.strategies import FedProx
 
 SIZES = (11, 23, 17)
@@ -246,3 +246,36 @@ def test_a_state_of_another_method_is_rejected():
             FedAvg(make(), transport).load_state_dict(state)
 
     run_ranks(2, on_rank)
+
+
+@pytest.mark.parametrize("codec", [None, "fourbit", "topk"])
+@pytest.mark.parametrize("method", ["fedavg", "ring", "fedavgm", "diloco"])
+def test_weights_that_are_loaded_as_the_guide_says_stay(method, codec):
+    def connect(model, transport):
+        if method == "diloco":
+            return DiLoCo(model, transport, every=1, codec=codec)
+        options = {"topology": "ring"} if method == "ring" else {"strategy": method}
+        return FedAvg(model, transport, codec=codec, **options)
+
+    def rounds(outer, model, party, rate):
+        for _ in range(4):
+            work(model, party, torch.optim.SGD(model.parameters(), rate))
+            outer.step() if method == "diloco" else outer.round()
+
+    def on_rank(transport):
+        model = make()
+        outer = connect(model, transport)
+        rounds(outer, model, transport.rank, 0.3)
+
+        outer.finish()
+        outer.close()
+        model.load_state_dict(INITIAL)
+        outer = connect(model, transport)
+
+        rounds(outer, model, transport.rank, 1e-7)
+        outer.close()
+        return nn.utils.parameters_to_vector(model.parameters())
+
+    for weights in run_ranks(len(SIZES), on_rank):
+        expected = nn.utils.parameters_to_vector(make().parameters())
+        torch.testing.assert_close(weights, expected, rtol=0, atol=1e-4)
