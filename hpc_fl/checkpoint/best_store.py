@@ -8,7 +8,7 @@ The highest round there is the best one. An earlier one stays while it is the be
 checkpoint, because a killed run resumes from that checkpoint. If a job's last round is the best, its
 checkpoint is only marked as such, and a resume writes the folder.
 
-A better round usually waits in the memory of one rank, whose thread writes it at most once a minute. That
+A better round usually waits in the memory of one rank, whose thread writes it after a pause. That
 rank has all that the folder needs, so it can still write the round when the others have failed. A failed
 rank asks for that through the folder, because the writer's main thread may be blocked in a collective.
 """
@@ -48,7 +48,9 @@ from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import CheckpointError, DeadRanksError
 
 INTERVAL: Final = 60.0
-"""The least seconds between the starts of two writes that nothing but a better round has asked for."""
+"""The most seconds between the starts of two writes, while a better round waits."""
+_WAIT_FACTOR: Final = 20
+"""A better round waits for this many times the last write's duration, so that writes take little time."""
 _GRACE: Final = 60.0
 """The most seconds that a failed rank waits for the held round, before it ends the job."""
 _POLL_SECONDS: Final = 0.2
@@ -104,8 +106,9 @@ class BestStore:
         self._latest: Future[None] | None = None
         self._held: Draft | None = None
         self._last_start = -math.inf
-        self._interval = INTERVAL
+        self._is_deferred = False
         self._lock = threading.RLock()  # The watcher starts writes too, so this guards the five above.
+        self._write_seconds = 0.0
         self._watcher: threading.Thread | None = None
         self._is_paused = threading.Event()
         self._awaited: int | None = None  # The last round that the writer was to hold. All ranks know it.
@@ -190,7 +193,7 @@ class BestStore:
 
     def watch(self) -> None:
         """Have the held round written as soon as that is due, until :meth:`pause` or :meth:`flush`."""
-        self._interval = INTERVAL
+        self._is_deferred = False
         self._start_if_due(is_asked=False)
         if self._held is not None and self._watcher is None:
             self._is_paused.clear()
@@ -218,7 +221,7 @@ class BestStore:
     def defer(self) -> None:
         """Wait for the write in flight. Until :meth:`watch`, only a failed rank has a held round written."""
         with self._lock:
-            self._interval = math.inf
+            self._is_deferred = True
             self.wait()
 
     def pause(self) -> None:
@@ -264,8 +267,9 @@ class BestStore:
         with self._lock:
             # The error of an earlier write is left for the main thread's next wait.
             is_idle = self._latest is None or (self._latest.done() and self._latest.exception() is None)
-            is_due = is_asked or time.monotonic() - self._last_start >= self._interval
-            if self._held is not None and is_idle and is_due:
+            interval = min(INTERVAL, _WAIT_FACTOR * self._write_seconds)
+            is_due = not self._is_deferred and time.monotonic() - self._last_start >= interval
+            if self._held is not None and is_idle and (is_asked or is_due):
                 self.start(self._held)
 
     def _watch(self) -> None:
@@ -324,6 +328,7 @@ class BestStore:
 
     def _complete(self, draft: Draft, *, has_model: bool) -> None:
         """Add what the draft's folder lacks, and give it its name. This does not communicate."""
+        began = time.monotonic()
         snapshot = draft.snapshot
         temporary = draft.folder
         parts = draft.parts
@@ -339,6 +344,7 @@ class BestStore:
             self._give_up(snapshot.round, temporary, error)
         else:
             self.prune()
+        self._write_seconds = time.monotonic() - began
 
     def _give_up(self, round: int, temporary: Path | None, error: Exception) -> None:
         if temporary is not None:

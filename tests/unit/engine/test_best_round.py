@@ -34,6 +34,15 @@ ROWS = [(torch.eye(2)[i % 2], i % 2) for i in range(12)]
 PEAK = [0, 0.2, 0.9, 0.5, 0.3]
 
 
+WAIT_FACTOR = best_store._WAIT_FACTOR
+
+
+@pytest.fixture(autouse=True)
+def _slow_disk(monkeypatch):
+    """Hold a better round for the whole minute, as if a write took long."""
+    monkeypatch.setattr(best_store, "_WAIT_FACTOR", math.inf)
+
+
 def train(folder, scores, *settings, name="f1", mode="max", resume=False, **functions):
     """Train a round for each of ``scores`` but the first, which is that of the initial model."""
     tree = {"rounds": len(scores) - 1, "telemetry": {"report": False, "tensorboard": False}}
@@ -269,6 +278,48 @@ def test_a_better_round_is_written_at_most_once_a_minute(setting, written, tmp_p
     assert started == written
 
 
+@pytest.mark.parametrize(
+    ("write_seconds", "written"),
+    [(0.1, [1, 2, 3, 4, 5, 6, 7]), (1.25, [1, 4, 7]), (9, [1, 7]), (100, [1, 2, 3, 4, 5, 6, 7])],
+)
+def test_a_better_round_waits_twenty_times_as_long_as_a_write_and_at_most_a_minute(
+    write_seconds, written, tmp_path, monkeypatch
+):
+    """A round takes 10 s. The last one is no better, so the run's end writes the one before."""
+    now = [0.0]
+    started = []
+
+    def evaluate(_model, _batches, context):
+        now[0] += 10
+        return {"loss": 1.0, "f1": context.round % 8}
+
+    def install(folder, snapshot, parts, install=best_store.install_parts):
+        started.append(snapshot.round)
+        now[0] += write_seconds
+        install(folder, snapshot, parts)
+
+    def start(store, draft, start=best_store.BestStore.start):
+        start(store, draft)
+        store.wait()
+
+    monkeypatch.setattr(best_store, "_WAIT_FACTOR", WAIT_FACTOR)
+    monkeypatch.setattr(best_store, "time", types.SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(best_store, "_POLL_SECONDS", 3600)
+    monkeypatch.setattr(best_store, "install_parts", install)
+    monkeypatch.setattr(best_store.BestStore, "start", start)
+    train(tmp_path, [0] * 9, "checkpoint.every=null", evaluate=evaluate)
+    assert started == written
+
+
+def test_the_table_of_a_resumed_run_names_the_best_round_on_disk(tmp_path, capsys):
+    scores = [0, 0.5, 0.1, 0.3, 0.6, 0.4, 0.7]
+    train(tmp_path, scores[:4], name="loss", mode="min")
+    capsys.readouterr()
+    train(tmp_path, scores, name="loss", mode="min", resume=True)
+    assert "0.7000 (round 6), best 0.1000 (round 2)" in printed(capsys)
+    assert kept(tmp_path) == [2]
+
+
 @pytest.mark.parametrize(("name", "value"), [("_GATHERED_BYTES", 0), ("gate_of", lambda _: "a gate")])
 def test_a_rank_writes_its_parties_itself_if_they_are_large_or_behind_a_gate(
     name, value, tmp_path, monkeypatch
@@ -312,6 +363,9 @@ def test_a_held_round_is_written_during_a_round_that_outlasts_the_minute(tmp_pat
 
 FAILS_ON_RANK_1 = """
 import os, sys, torch, hpc_fl
+from hpc_fl.checkpoint import best_store
+
+best_store._WAIT_FACTOR = float("inf")
 
 class Failing(hpc_fl.Callback):
     rounds = 0
