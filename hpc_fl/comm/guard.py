@@ -19,10 +19,11 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from hpc_fl.comm.exits import MPI_ENDS
-from hpc_fl.comm.launch.job_notes import job_asks_to_stop, original_signal
+from hpc_fl.comm.launch.job_notes import job_asks_to_stop, listening, original_signal
 from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
 from hpc_fl.comm.signal_shield import deliver_raised_signals, shielding_children
 from hpc_fl.core.activity import note_activity
+from hpc_fl.core.forked_children import protecting_forks
 from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import (
     EXIT_FAILURE,
@@ -41,6 +42,7 @@ _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 _INTERRUPTED: Final = 130
 _AGREEMENT_SECONDS: Final = 5.0
 _FLUSH_SECONDS: Final = 0.3
+_WATCHING: Final[list["StopSignals"]] = []
 
 BEFORE_REPORT: Final[list[Callable[[int], None]]] = []
 """Functions that get the exit code before a rank prints its error, and return only if it failed first."""
@@ -257,7 +259,8 @@ class StopSignals:
 
     A second SIGINT raises KeyboardInterrupt. Python handles signals only in the main thread, so in any other
     thread no handlers are installed. A SIGUSR1 that a batch job has sent before the block counts too.
-    Children that start within the block do not receive SIGUSR1 and SIGINT.
+    Children that start within the block do not receive SIGUSR1 and SIGINT, and forked ones obey only their
+    parent's SIGTERM.
 
     Args:
         heard: Called with the name of the first signal.
@@ -296,9 +299,18 @@ class StopSignals:
             for signum in _STOP_SIGNALS:
                 self._restore.callback(signal.signal, signum, signal.signal(signum, self._handle_signal))
             self._restore.enter_context(shielding_children())
+            self._restore.enter_context(protecting_forks())
+            self._restore.enter_context(listening())
+            _WATCHING.append(self)
+            self._restore.callback(_WATCHING.remove, self)
         if job_asks_to_stop():
             self.ask(original_signal())
         return self
 
     def __exit__(self, *_: object) -> None:
         self._restore.close()
+
+
+def received_stop_signal() -> str | None:
+    """Return the name of a signal that has asked this process's run to stop. Any thread may ask."""
+    return next((signals.received for signals in _WATCHING if signals.received), None)

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 _SHIELDED: Final = frozenset((signal.SIGINT, signal.SIGUSR1))
-"""SIGTERM is not among them, because a parent ends its children with it."""
+"""SIGTERM is not among them, because a parent ends its children with it. See core/forked_children.py."""
 _WAKE: Final = signal.SIGURG
 """Interrupts a wait of the main thread, which runs all handlers. By default this signal does nothing."""
 _END: Final = b"\0"

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 
 from laws.torch_data import TRAINING, Net, Points
@@ -14,10 +15,9 @@ RANK_PID = os.getpid()
 
 
 def stop():
-    """Send SIGTERM to the rank and to this worker, as a batch system does."""
+    """Send SIGTERM to the rank and to this worker from another process, as a batch system does."""
     if os.getpid() != RANK_PID:
-        os.kill(os.getpid(), signal.SIGTERM)
-        os.kill(RANK_PID, signal.SIGTERM)
+        subprocess.run(["sh", "-c", f"kill -TERM {os.getpid()} {RANK_PID}"], check=True)
 
 
 def die():

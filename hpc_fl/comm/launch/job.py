@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,12 +18,13 @@ from types import FrameType
 from typing import Final
 
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
-from hpc_fl.comm.launch.job_notes import SIGNAL_FILE
+from hpc_fl.comm.launch.job_notes import LISTENER, SIGNAL_FILE
 from hpc_fl.comm.launch.liveness import REPORT_FILE, ROLL_FOLDER, RollCall
 from hpc_fl.comm.launch.watchdog import Watchdog, children
 from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import EXIT_FAILURE
 
+STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
 _ASK_TO_STOP: Final = signal.SIGUSR1
 _KILL_AFTER: Final = 5.0
 _ABORT_WITHIN: Final = 3.0
@@ -35,10 +36,11 @@ class MpirunJob:
 
     Args:
         survives: Whether the job succeeds although ranks die, provided that some exit normally.
-        asks: Whether signals are forwarded as SIGUSR1, a request to stop gracefully, or else unchanged.
+        asks: The signals that are forwarded as SIGUSR1, a request to stop gracefully, and not unchanged.
+            SIGINT is among them in any case while a rank on this host waits for that request.
     """
 
-    def __init__(self, *, survives: bool = False, asks: bool = True) -> None:
+    def __init__(self, *, survives: bool = False, asks: Collection[int] = STOPPING) -> None:
         self._survives = survives
         self._asks = asks
         self._process: subprocess.Popen[bytes] | None = None
@@ -62,18 +64,21 @@ class MpirunJob:
         has_no_ranks = self._watchdog is not None and self._watchdog.waits_for_children
         if has_no_ranks or (signum == signal.SIGINT and self._interrupts > 1):
             self._terminate(self._process)
+        elif signum in self._asks or (signum == signal.SIGINT and self._has_listener()):
+            self._process.send_signal(_ASK_TO_STOP)
         else:
-            self._process.send_signal(_ASK_TO_STOP if self._asks else signum)
+            self._process.send_signal(signum)
+
+    def _has_listener(self) -> bool:
+        return self._signal_file is not None and any(self._signal_file.parent.glob(f"{LISTENER}*"))
 
     def run(self, command: Sequence[str], env: Mapping[str, str], report: Path, roll: RollCall) -> int:
         """Run mpirun to its end and return the job's exit code, which is 128 + N if signal N killed mpirun.
 
         A rank that aborts writes its exit code and message to `report`. `roll` tracks the ranks' liveness.
         """
-        launcher_env = {REPORT_FILE: str(report)}
-        if self._asks:
-            self._signal_file = report.with_name("signal")
-            launcher_env[SIGNAL_FILE] = str(self._signal_file)
+        self._signal_file = report.with_name("signal")
+        launcher_env = {REPORT_FILE: str(report), SIGNAL_FILE: str(self._signal_file)}
         if roll.ranks:
             launcher_env[ROLL_FOLDER] = str(roll.folder)
         # No stdin: reading the terminal from a background process group would suspend mpirun.

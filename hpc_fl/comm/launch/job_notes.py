@@ -6,7 +6,8 @@ instead would call the script's own handler again and again. Outside of such a j
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Literal
@@ -15,6 +16,8 @@ _FOLDER: Final = "HPC_FL_JOB_NOTES"
 _SCRIPT: Final = "HPC_FL_JOB_SCRIPT"
 SIGNAL_FILE: Final = "HPC_FL_SIGNAL_FILE"
 """The variable with the file in which any launcher names the signal that it forwards as SIGUSR1."""
+LISTENER: Final = "listener-"
+"""Begins the name of a file beside that one, while a process takes SIGUSR1 as a request to stop."""
 
 
 def job_folder() -> Path | None:
@@ -53,6 +56,17 @@ def original_signal() -> str:
     with suppress(KeyError, OSError):  # There is no such launcher or signal, or the file is on another host.
         return Path(os.environ[SIGNAL_FILE]).read_text().strip() or "SIGUSR1"
     return "SIGUSR1"
+
+
+@contextmanager
+def listening() -> Iterator[None]:
+    """Tell a launcher on this host that SIGUSR1 stops this process gracefully during the block."""
+    with ExitStack() as stack:
+        with suppress(KeyError, OSError):  # There is no such launcher.
+            marker = Path(os.environ[SIGNAL_FILE]).with_name(f"{LISTENER}{os.getpid()}")
+            marker.touch()
+            stack.callback(marker.unlink, missing_ok=True)
+        yield
 
 
 def note_run(folder: Path) -> None:

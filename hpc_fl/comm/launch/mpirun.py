@@ -12,7 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -24,7 +24,7 @@ from typing import Final
 from hpc_fl.comm.launch.allocation import available_cores, in_step_of_srun
 from hpc_fl.comm.launch.horovodrun import HorovodrunOptions
 from hpc_fl.comm.launch.hosts import require_plain_hostfile
-from hpc_fl.comm.launch.job import MpirunJob
+from hpc_fl.comm.launch.job import STOPPING, MpirunJob
 from hpc_fl.comm.launch.liveness import RollCall
 from hpc_fl.comm.launch.mca import also_excluding, chosen_value
 from hpc_fl.comm.launch.variables import user_variables
@@ -269,7 +269,7 @@ def launch(
     options: Sequence[str] = (),
     variables: Mapping[str, str] | None = None,
     survives: bool = False,
-    asks: bool = True,
+    asks: Collection[int] = STOPPING,
 ) -> int:
     """Run a program under mpirun and wait for it. Call this from the main thread.
 
@@ -283,8 +283,8 @@ def launch(
         options: Further mpirun options.
         variables: Further environment variables for the ranks.
         survives: Whether the job succeeds although ranks die, provided that some exit normally.
-        asks: Whether SIGINT, SIGTERM and SIGUSR1 reach the ranks as SIGUSR1, so that they can finish the
-            round and write a checkpoint. Otherwise mpirun gets the signal and terminates the ranks.
+        asks: The signals that reach the ranks as SIGUSR1, so that they can finish the round and write a
+            checkpoint. At the others mpirun terminates the ranks, but see :class:`MpirunJob` for SIGINT.
 
     Returns:
         The job's exit code, which is 128 + N if signal N ended it.
@@ -386,6 +386,7 @@ def run_program(
         options += remote_options((name for name in exported if name not in user_exports), given.ssh)
     elif hosts and not any(map(_HYDRA_CHOICE.fullmatch, options)) and "HYDRA" in _version_text(find_mpirun()):
         options += ["-genvlist", ",".join(exported)]  # MPICH would forward this host's variables too.
+    asks = [signal.SIGINT] if is_remote else []  # Ranks on other hosts cannot say that they listen.
     return launch(
-        ranks, program, ulfm=elastic, options=options, variables=variables, survives=elastic, asks=False
+        ranks, program, ulfm=elastic, options=options, variables=variables, survives=elastic, asks=asks
     )

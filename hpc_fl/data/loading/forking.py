@@ -9,6 +9,7 @@ import random
 import signal
 import stat
 import threading
+import time
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -17,6 +18,7 @@ from typing import Final, cast
 
 import torch
 
+from hpc_fl.core.forked_children import obey_only_parent
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError
@@ -58,7 +60,7 @@ def detach_from_rank(positions: Mapping[int, tuple[os.stat_result, int]]) -> Non
     threading.excepthook = threading.__excepthook__
     for signum in (signal.SIGINT, signal.SIGUSR1):
         signal.signal(signum, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    obey_only_parent()
     threading.Thread(target=_exit_with_rank, args=(os.getppid(),), daemon=True).start()
 
     for descriptor, (status, position) in positions.items():
@@ -126,9 +128,7 @@ def in_fork[Result](read: Callable[[], Result]) -> Result:
 
 
 def _exit_with_rank(rank_pid: int) -> None:
-    """End this worker when its rank asks or is gone. It would keep the rank's sockets and locks open."""
+    """End this worker when its rank is gone. It would keep the rank's sockets and locks open."""
     while os.getppid() == rank_pid:
-        received = signal.sigtimedwait({signal.SIGTERM}, LIFE_CHECK_SECONDS)
-        if received is not None and received.si_pid == rank_pid:
-            break
+        time.sleep(LIFE_CHECK_SECONDS)
     os._exit(0)
