@@ -52,6 +52,14 @@ class ModelError(HpcFlError):
     """A model cannot be built, or cannot be trained as asked."""
 
 
+class EvaluationError(ModelError):
+    """A user's metric or evaluation function has failed. All ranks that evaluate together raise it."""
+
+
+class FailedStopError(HpcFlError):
+    """The user's code has failed while a signal was stopping the run. The job exits with 75."""
+
+
 class MicrobatchError(ModelError, ConfigError):
     """A model's samples interact, so its batches cannot be divided. Change the model or the setting."""
 
@@ -128,6 +136,8 @@ class TopologyError(HpcFlError):
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code of a job that an error has ended."""
+    if isinstance(error, FailedStopError):
+        return EXIT_RESUME
     return EXIT_CONFIG if isinstance(error, ConfigError | MissingDataError) else EXIT_FAILURE
 
 

@@ -113,6 +113,7 @@ class BatchSource(ABC):
         forms: The forms in which the user's functions can get a batch, if they are known.
         refusal: Why the batches cannot be divided into inputs and targets, if they cannot.
         label_refusal: Why the labels are no classes, although they are the targets.
+        ignores_rows: Whether the run has lifted that refusal, because it ignores all negative labels.
     """
 
     shape: tuple[int, ...]
@@ -130,9 +131,14 @@ class BatchSource(ABC):
     forms: Forms | None = None
     refusal: str | None = None
     label_refusal: str | None = None
+    ignores_rows = False
 
     @abstractmethod
     def __len__(self) -> int: ...
+
+    def integer_targets(self) -> Int64Array | None:
+        """Return each sample's label (n,) as its batch has it, if that is known without reading them all."""
+        return None
 
     @abstractmethod
     def batch(self, indices: Int64Array) -> "Batch":
@@ -207,6 +213,8 @@ class ArraySource:
 
     label_refusal: str | None = None
     """Why the integer targets are no classes. ``labels`` then only numbers them for a partition."""
+    ignores_rows = False
+    """See :class:`BatchSource`."""
     coded_labels = False
     """See :class:`BatchSource`."""
     soft_labels = False
@@ -253,6 +261,10 @@ class ArraySource:
 
     def __len__(self) -> int:
         return len(self._x)
+
+    def integer_targets(self) -> Int64Array | None:
+        """See :meth:`BatchSource.integer_targets`."""
+        return None if self.labels is None else np.asarray(self._y, np.int64)
 
     def in_float64(self) -> Self:
         """Return a source over the same arrays that does not round float64 inputs to float32."""
@@ -398,18 +410,32 @@ class Dataset:
             if len(source) == 0:
                 raise DataError(f"{self.name}: the {part} part has no samples; give it at least one")
             labels = target_labels(source)
-            if self.classes is not None and labels is not None and labels.max() >= self.classes:
-                top = labels.max()
+            if self.classes is not None and (top := label_beyond(labels, self.classes)) is not None:
                 raise DataError(
                     f"{self.name}: label {top} in {part}, but classes is {self.classes}: use 0..classes-1"
                 )
+
+
+def label_beyond(labels: Int64Array | None, classes: int) -> int | None:
+    """Return the largest label if several are no classes. A single one may be the run's ignored label."""
+    if labels is None or labels.max(initial=0) < classes:
+        return None
+    beyond = labels[labels >= classes]
+    return int(beyond.max()) if beyond.min() < beyond.max() else None
+
+
+def ignores_rows(source: Source) -> bool:
+    """Return whether some samples have a negative label, which the run ignores."""
+    if isinstance(source, ConcatSource):
+        return any(map(ignores_rows, source.parts))
+    return isinstance(source, ArraySource | BatchSource) and source.ignores_rows
 
 
 def target_labels(source: Source) -> Int64Array | None:
     """Return the source's labels if the model learns them, and None if they only serve a partition."""
     if isinstance(source, ConcatSource) and any(target_labels(part) is None for part in source.parts):
         return None
-    if label_refusal(source) is not None:
+    if label_refusal(source) is not None or ignores_rows(source):
         return None
     return None if isinstance(source, BatchSource) and not source.labels_are_targets else source.labels
 

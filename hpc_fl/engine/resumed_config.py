@@ -16,6 +16,7 @@ from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.training import FROM_PYTHON
 from hpc_fl.config.values import as_stored_through_json, same_value
 from hpc_fl.core.telemetry.run_warnings import recorded
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.rundir import DATA, GIVEN, NAMED_PARTIES, RunDir
 from hpc_fl.errors import ConfigError, few
 
@@ -111,6 +112,8 @@ def _resolve(
     # The form of the batches may change, so that a run can follow its notice about them.
     batches = config.training.batches or stored["training"]["batches"]
     requested["training"]["batches"] = stored["training"]["batches"] = batches
+    if not is_private(kept):  # The accountant may have relied on what the parties reset.
+        stored["training"]["reset_attributes"] = requested["training"]["reset_attributes"]
     requested["training"]["speeds"] = requested["training"]["speeds"] or stored["training"]["speeds"]
     if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once

@@ -7,7 +7,7 @@ from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.decision import Decision
-from hpc_fl.engine.round_clock import Due, RoundClock
+from hpc_fl.engine.round_clock import TIME_LIMIT, Due, RoundClock
 from hpc_fl.training.evaluation.evaluate import Scores
 
 
@@ -50,6 +50,11 @@ class RunControl:
         """Decide again, because an evaluation can take minutes, and its scores may complete the run."""
         ends = decision.ends or self.is_complete()
         return self._with_clocks(replace(decision, ends=ends))
+
+    def after_error(self) -> Decision | None:
+        """Return the decision to stop if any rank has been asked to, and otherwise None."""
+        stopped = self.clock.due(self.signals).stop_reason(self.signals)
+        return None if stopped in (None, TIME_LIMIT) else Decision(ends=False, stopped=stopped)
 
     def checkpoint(self, rounds_done: int, scores: Scores | None, decision: Decision) -> Decision:
         """Save the round if anything asks for that, and return the round's final decision.

@@ -287,7 +287,7 @@ class RunDir:
         metadata: dict[str, Any] = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
-            _require_same_data(self.versions, first, facts[DATA])
+            _require_same_data(self.versions, first, facts[DATA], config.training.ignore_label)
             metadata = first | {GIVEN: facts[GIVEN], "resumed": [*first.get("resumed", []), metadata]}
             for start in (metadata, *metadata["resumed"]):  # Format 14 and earlier have a script's arguments.
                 if isinstance(start, dict) and isinstance(start.get("command"), list):
@@ -459,7 +459,9 @@ def resume_hint(config: Config, run_dir: Path | None, options: Sequence[str], be
     return f"hpc-fl: to resume from round {saved_rounds[-1]}, once the cause is fixed: {command}\n"
 
 
-def _require_same_data(versions: Path, first: Mapping[str, Any], now: Mapping[str, Any] | None) -> None:
+def _require_same_data(
+    versions: Path, first: Mapping[str, Any], now: Mapping[str, Any] | None, ignored: int | None
+) -> None:
     """Raise :class:`ConfigError` if the fingerprint in the ``first`` session's facts differs from ``now``."""
     from hpc_fl.data.fingerprint import disagreement  # imports numpy, which the launcher avoids
 
@@ -469,6 +471,8 @@ def _require_same_data(versions: Path, first: Mapping[str, Any], now: Mapping[st
             now = {key: value for key, value in now.items() if key not in ("type of x", "form of a batch")}
         elif now and before and first["format"] < 16 and before.get("type of x") == "float32":
             now = {**now, "type of x": "float32"}  # These formats rounded a table's cells for any model.
+        if now and before and ignored is not None and before.get("classes") == ignored + 1:
+            now = {**now, "classes": ignored + 1}  # Up to 0.12.0, the ignored label counted as a class.
         difference = disagreement({"the beginning": before, "present": now}) if before and now else ""
     except (TypeError, ValueError, KeyError, AttributeError) as error:
         difference = f"the stored fingerprint is damaged ({error!r})"

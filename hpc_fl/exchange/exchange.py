@@ -55,7 +55,8 @@ class ExchangeResult:
         parties: The number of contributing parties.
         left_out: The parties that were excluded because their update or loss was not finite.
         stop: Whether some rank asked to stop.
-        payload_bytes: The encoded size of the contributions without headers, or 0 if ranks' sums are encoded.
+        payload_bytes: The encoded size of the contributions without headers, or 0 if it is not known. If
+            the ranks encode their sums, each party counts with the size of one sum.
         plain_bytes: The size of the same contributions as float32.
         dense_bytes: The bytes that a rank would send in a dense exchange of these buffers.
         counted: The parties whose update is in the result. It is empty without :meth:`Exchange.serve`.

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import Compressed, Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
-from hpc_fl.collectives.factory import compressed_part
+from hpc_fl.collectives.factory import DenseFirst, compressed_part
 from hpc_fl.collectives.node_sum import with_whole_residual
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.phases import Phases
@@ -163,6 +163,7 @@ class ReducedExchange(Exchange):
         if lost_ranks:  # The shares were computed from a total that included those ranks.
             outbox.rescale(float(totals.sums[:, 0].sum()), weight)
 
+        encoded_bytes = self._encoded_bytes()
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
@@ -170,8 +171,21 @@ class ReducedExchange(Exchange):
             parties=round(parties),
             left_out=self._excluded_parties(lost_ranks),
             stop=totals.stop,
+            payload_bytes=round(parties) * encoded_bytes,
+            plain_bytes=round(parties) * 4 * self._dense_length if encoded_bytes else 0,
             dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
+
+    def _encoded_bytes(self) -> int:
+        """Return the size of one encoded sum in this round, or 0 if that depends on its values."""
+        total = 0
+        for name, reduction in self.reductions.items():
+            in_use = reduction.at(self._round) if isinstance(reduction, DenseFirst) else reduction
+            codec = compressed_part(in_use).codec.at(self._round, 0)
+            if not getattr(codec, "sparsifier", codec).has_known_size:
+                return 0
+            total += codec.nbytes(self.lengths[name])
+        return total
 
     def _excluded_parties(self, lost_ranks: Sequence[int]) -> tuple[int, ...]:
         """Return all ranks' excluded parties. Their ids are sent only in a round that has any."""

@@ -306,11 +306,19 @@ _COUNTED_BYTES: Final = 1 << 20
 """The size of the batches in which labels are counted, unless the samples depend on their batch."""
 
 
+def _may_ignore_rows(store: PartyStore, loss: Loss) -> bool:
+    """Return whether the samples are finite and have one label each, which the loss may ignore."""
+    if loss.counts_every_row or store.sequential:
+        return False
+    example = store.example(1)
+    return example is not None and example.targets is not None and example.targets.shape == (1,)
+
+
 class OnDemandSamples:
     """Counts a party's samples like :func:`samples_of`, for a store that is read on demand.
 
-    Collated samples count in full, because their padding depends on their batch. The labels of other samples
-    with several positions are read once per party.
+    Collated samples with several labels count in full, because their padding depends on their batch. The
+    labels of other samples are read once per party, if some may be ignored.
     """
 
     def __init__(self, store: PartyStore, loss: Loss, batch_size: int | None) -> None:
@@ -319,7 +327,7 @@ class OnDemandSamples:
         self._batch_size = batch_size
         self._counts = store.counts
         self._counted = dict[int, float]()
-        example = None if store.collated else store.example(1)
+        example = store.example(1) if not store.collated or _may_ignore_rows(store, loss) else None
         self._may_ignore = example is not None and self._shares(example) is not None
         if example is None:
             self._at_once = 1

@@ -193,3 +193,34 @@ def test_two_ranks_on_a_gpu_each_count_half_of_it(reserved, size, monkeypatch):
     batches = []
     scored(recording_model(batches), ranks=run_ranks(2, lambda transport: transport)[0])
     assert batches[-1] == size
+
+
+@torch.no_grad()
+def test_only_a_miss_after_the_first_round_ends_the_joining_for_good():
+    batches = []
+    gate = torch.ones((), device="cuda")
+    model = recording_model(batches, Apply(lambda x: x + gate * batch_statistics(x))).cuda().eval()
+    scorer = measure.Measure(FlatModel(model), LOSSES["cross_entropy"], solo(), Ledger(), joins=True)
+    largest = []
+    for depends_on_batch in (1, 0, 1, 0):
+        gate.fill_(depends_on_batch)
+        scorer.samples(torch.tensor(X[:64]).cuda(), torch.tensor(Y[:64]).cuda())
+        largest.append(batches[-1])
+        scorer.compare_again()
+    assert largest == [4, 32, 4, 4]
+
+
+def test_the_output_of_a_recurrent_layer_limits_the_batch():
+    batches = []
+
+    class Recurrent(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.lstm = nn.LSTM(3, WIDTH, batch_first=True)
+
+        def forward(self, x):
+            batches.append(len(x))
+            return self.lstm(x[:, None])[0][:, -1, :2]
+
+    scored(Recurrent())
+    assert max(batches) == 32

@@ -143,8 +143,7 @@ def law_the_result_is_the_weighted_mean(transport: Transport, make: Make) -> Non
         assert mixed.weight == sum(p + 1 for p in everybody)
         assert abs(mixed.loss - sum(p * (p + 1) for p in everybody) / mixed.weight) < 1e-5
         assert (mixed.parties, mixed.left_out, mixed.stop) == (PARTIES, (), False)
-        # Sums of ranks are encoded, not what each party brings.
-        assert mixed.payload_bytes == mixed.plain_bytes == (0 if make is reduced else PARTIES * 2 * 4 * N)
+        assert mixed.payload_bytes == mixed.plain_bytes == PARTIES * 2 * 4 * N
         tail = 5
         assert (
             dense_bytes(2 * N, transport.size)

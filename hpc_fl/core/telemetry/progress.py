@@ -219,15 +219,18 @@ class ProgressSink:
         self._view.stop()
 
     def _outcome(self, finished: events.RunFinished) -> "Table":
-        """Return the final table. After a recovery, it covers all records and not only this generation's."""
+        """Return the final table. Its best rounds come from all records, and after a recovery all rows do."""
         started = self._started
-        if started is None or not started.recovered or started.run_dir is None:
+        if started is None or started.run_dir is None or not (started.recovered or started.first_round > 1):
             return outcome_table(finished, started, self._totals)
         totals = Totals(monitored=self._totals.monitored)
         seconds = finished.seconds
         for record in JsonlFile(started.run_dir / "metrics.jsonl"):
             totals.add(record)
-            seconds = record["elapsed"]
+            seconds = record.get("elapsed", seconds)
+        if not started.recovered:
+            with_all_best = replace(self._totals, best=totals.best, ever_sampled=totals.ever_sampled)
+            return outcome_table(finished, started, with_all_best)
         return outcome_table(replace(finished, seconds=seconds), replace(started, first_round=1), totals)
 
     def _round_finished(self, event: events.RoundFinished) -> None:

@@ -1,6 +1,7 @@
 """Finds one value per sample, such as its label or group, without decoding the samples."""
 
 from collections.abc import Mapping, Sequence
+from operator import index
 from typing import Any
 
 import numpy as np
@@ -140,6 +141,26 @@ def transforms_targets(dataset: Any) -> bool:
     if isinstance(dataset, ConcatDataset):
         return any(map(transforms_targets, dataset.datasets))
     return getattr(dataset, "target_transform", None) is not None
+
+
+def transformed_labels(dataset: Any) -> Int64Array | None:
+    """Return the labels (n,) after each ``target_transform``, or None if they are unknown or no integers."""
+    if isinstance(dataset, Subset):
+        labels = transformed_labels(dataset.dataset)
+        return None if labels is None else labels[np.asarray(dataset.indices, np.int64)]
+    if isinstance(dataset, ConcatDataset):
+        wrapped: list[Any] = dataset.datasets
+        parts = [transformed_labels(part) for part in wrapped if len(part)]
+        known = [part for part in parts if part is not None]
+        return np.concatenate(known) if len(known) == len(parts) else None
+    if (values := find_labels(dataset)) is None:
+        return None
+    distinct, places = np.unique(values, return_inverse=True)
+    transform = getattr(dataset, "target_transform", None) or (lambda label: label)
+    try:
+        return np.array([index(transform(label)) for label in distinct.tolist()], np.int64)[places]
+    except Exception:  # The function may take or return anything else, such as a one-hot vector.
+        return None
 
 
 @once_for_all_parties

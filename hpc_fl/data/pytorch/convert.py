@@ -34,6 +34,7 @@ from hpc_fl.data.source import (
     Int64Array,
     Source,
     has_soft_labels,
+    label_beyond,
     target_labels,
 )
 from hpc_fl.errors import DataError, few
@@ -250,7 +251,9 @@ class Conversion:
             return source
         probe({name: source}, for_workers=False)
         with about(name):
-            return _in_memory(source, collated=collate.collate_fn is not None)
+            return _in_memory(
+                source, collated=collate.collate_fn is not None, labels_given=labels is not None
+            )
 
     def _collator(self) -> Collator:
         target_key = self.labels if isinstance(self.labels, str) else None
@@ -287,9 +290,9 @@ class Conversion:
         # The number is given, or the data sets declare the names of the classes that the model learns.
         if self.classes is not None or (names and integers and all(map(_learns_classes, train.values()))):
             classes = int(self.classes or len(names or ()))
-            if beyond := [name for name, count in class_counts.items() if count > classes]:
-                top_label = class_counts[beyond[0]] - 1
-                raise DataError(f"{beyond[0]} has the label {top_label}, but there are {classes} classes")
+            for name, values in labels.items():
+                if (top_label := label_beyond(values, classes)) is not None:
+                    raise DataError(f"{name} has the label {top_label}, but there are {classes} classes")
             return classes, AS_GIVEN
 
         # Otherwise the largest label decides, provided that every training set has labels.
@@ -356,7 +359,7 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
     return (x, y) if x.dim() > 1 and x.dtype in (*floats, torch.int64) and plain_targets else None
 
 
-def _in_memory(source: MapSource, *, collated: bool) -> ArraySource:
+def _in_memory(source: MapSource, *, collated: bool, labels_given: bool) -> ArraySource:
     """Read every sample once, with seeds that are the same on every rank.
 
     The result is a :class:`_ReadTogether` if the user's function ``collated`` the samples, or if reading them
@@ -378,8 +381,17 @@ def _in_memory(source: MapSource, *, collated: bool) -> ArraySource:
     arrays = source_type(x, y[:, 0] if source.flat_targets else y, source.groups, given=source.pair)
     arrays.soft_labels = source.soft_labels
     arrays.coded_labels = source.coded_labels
-    if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
+    are_targets = source.labels_are_targets and arrays.labels is not None
+    if labels_given and not (are_targets or _divide_alike(source.labels, arrays.labels)):
         raise DataError(
             "on_demand=False partitions by the targets, but labels differs from them. Use groups."
         )
     return arrays
+
+
+def _divide_alike(first: Int64Array | None, second: Int64Array | None) -> bool:
+    """Return whether two labellings put the same samples together, whatever their numbers."""
+    if first is None or second is None:
+        return False
+    pairs = np.unique(np.stack([first, second]), axis=1)  # (2, distinct pairs)
+    return len(np.unique(first)) == len(np.unique(second)) == pairs.shape[1]

@@ -20,11 +20,20 @@ from hpc_fl.data.loading.forking import in_fork, open_files
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.pytorch.collate import Collator, Examined
-from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
+from hpc_fl.data.pytorch.columns import class_names, numbered, transformed_labels, transforms_targets
 from hpc_fl.data.pytorch.generators import OwnGenerators
 from hpc_fl.data.pytorch.nesting import attributes, cached_items, held_objects
 from hpc_fl.data.pytorch.soft_labels import are_soft_labels, bring_probabilities, have_class_labels
-from hpc_fl.data.source import Array, BatchSource, ConcatSource, GivenPair, Int64Array, Source, check_indices
+from hpc_fl.data.source import (
+    Array,
+    BatchSource,
+    ConcatSource,
+    GivenPair,
+    Int64Array,
+    Source,
+    check_indices,
+    ignores_rows,
+)
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
 
@@ -170,6 +179,7 @@ class MapSource(_Probed):
         self._length = len(dataset)
         self.groups = groups
         self._values = labels
+        self._signed_labels: Int64Array | None = None
         self._labels_given = labels_given
         self._generators = OwnGenerators(dataset, collate.collate_fn) if renewed else None
         self._probed = False
@@ -212,9 +222,11 @@ class MapSource(_Probed):
             return
         self.labels = labels.astype(np.int64) if self.labels_are_targets else numbered(labels)[0]
         if self.labels.min() < 0:
+            self._signed_labels = self.labels
             self.label_refusal = (
                 f"sample {self.labels.argmin()} has the label {self.labels.min()}. Number the classes "
-                "from 0, and leave out samples without a label. Give the targets of a regression as floats."
+                "from 0, and name the label of rows that do not count in training.ignore_label. Give the "
+                "targets of a regression as floats."
             )
             self.labels = numbered(labels)[0]
 
@@ -259,6 +271,21 @@ class MapSource(_Probed):
     def example(self, count: int) -> Batch:
         return _example(lambda size: self.peek(np.resize(self._readable, size)), count)
 
+    def integer_targets(self) -> Int64Array | None:
+        if self.labels_are_targets:
+            return self.labels if self._signed_labels is None else self._signed_labels
+        if not transforms_targets(self._dataset):
+            return None
+        with suppress(DataError), seeded(0):  # Training reports a bad sample, along with its party.
+            if (labels := transformed_labels(self._dataset)) is not None:
+                rows = self._compared_rows(labels, _COMPARED)
+                return labels if _has_targets(self.peek(rows), labels[rows]) else None
+        return None
+
+    def _compared_rows(self, labels: Array, spread: int) -> Int64Array:
+        """Return ``spread`` rows, and that of the largest label, which sets the number of classes."""
+        return np.append(np.linspace(0, self._length - 1, spread).astype(np.int64), labels.argmax())
+
     def _softens_labels(self, classes: int) -> bool:
         """Return whether the collator turns the class labels of further samples into probabilities.
 
@@ -282,8 +309,8 @@ class MapSource(_Probed):
         return lacks_probabilities
 
     def _more_targets_equal(self, labels: Array, spread: int) -> bool:
-        """Compare the largest label, which sets the number of classes, and ``spread`` others with targets."""
-        rows = np.append(np.linspace(0, self._length - 1, spread).astype(np.int64), labels.argmax())
+        """Compare the largest label and ``spread`` others with the targets."""
+        rows = self._compared_rows(labels, spread)
         with suppress(DataError), seeded(0):  # Training reports a bad sample, along with its party.
             return _has_targets(self.batch(rows), labels[rows])
         return True
@@ -341,6 +368,7 @@ def collated_together(source: Source) -> Source:
     joined._length = len(source)
     joined._generators = OwnGenerators(joined._dataset, joined._collate.collate_fn)
     joined.labels = source.labels
+    joined.ignores_rows = ignores_rows(source)
     joined.groups = source.groups
     return joined
 

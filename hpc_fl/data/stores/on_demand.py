@@ -139,7 +139,10 @@ class OnDemandStore(PartyStore):
         if not self.samples(party_id):
             return np.empty(0, np.int64)
         loaded, rows = self._locate(party_id)
-        labels = target_labels(loaded.source)
+        source = loaded.source
+        labels = target_labels(source)
+        if labels is None and isinstance(source, BatchSource) and not source.labels_are_targets:
+            labels = source.integer_targets()
         if labels is None:
             return None
         return self._relabel(party_id, torch.tensor(labels if rows is None else labels[rows])).numpy()

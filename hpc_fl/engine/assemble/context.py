@@ -57,6 +57,7 @@ from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.engine.plan.components import has_parameter, make_components
+from hpc_fl.engine.plan.data.classes import with_classes
 from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.plan.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.plan.data.refusals import require_usable_data
@@ -241,12 +242,15 @@ def assemble_run(
         require_guarantee(asked, [VERTICAL_NO_BOUND])
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
+    own_model = model is not None or isinstance(asked.model, Custom)
     reader = data_reader(asked, dataset, before)
     given = _FromPython(model is not None, local_function(asked, local), own_schedule, callbacks)
     evaluate = evaluation_function(asked, evaluate)
 
     def read(round_: int) -> _Opened:
-        round_data = open_data(lambda: _as_begun(reader(round_), before))
+        round_data = open_data(
+            lambda: with_classes(asked, _as_begun(reader(round_), before), own_model=own_model)
+        )
         return with_float64(round_data, built.dtype) if float64 else round_data
 
     float64 = False  # `read` sees the change below, so data that are reloaded get the model's precision.
@@ -254,7 +258,6 @@ def assemble_run(
     # 1. Open the data, and divide them among the parties.
     device = main_device(asked, world.local_rank)
     opened = read(0)
-    own_model = model is not None or isinstance(asked.model, Custom)
     if not before.resumed:
         require_usable_data(asked, opened, own_model=own_model)
         if not asked.data.local:  # Rank 0's settings count.

@@ -128,6 +128,7 @@ class CodecNoise(ServerCallback):
         with ExitStack() as undo:
             if self.keeps_working_model:
                 undo.callback(model.values.copy_, _host_copy(model.values))
+            undo.enter_context(self.evaluator.buffers.attributes.hidden())
             undo.enter_context(trial(model.module, weights=False))
             self._load(params)
             undo.enter_context(eager_trial())

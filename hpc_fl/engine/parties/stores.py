@@ -23,6 +23,7 @@ from hpc_fl.data.loading.loader import Loader
 from hpc_fl.data.source import (
     BatchSource,
     has_flat_targets,
+    ignores_rows,
     is_lazy,
     label_refusal,
     mapped_bytes,
@@ -74,6 +75,7 @@ class Stores:
         loader: Reads all stores that are on demand.
         notes: Remarks for the start of the run.
         converts: Whether the run needs converted batches, and not only those that a DataLoader yields.
+        ignores_rows: Whether some of the samples so far have a negative label, which the run ignores.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Stores:
         self._access: dict[Role, _Access] = {}
         self._as_loader = config.training.batches == "loader"
         self.converts = config.calls_model or not self._as_loader
+        self.ignores_rows = False
         self._has_noted_forms = False
 
     def on_demand(self, role: Role, sources: Sequence[data.Source]) -> bool:
@@ -125,6 +128,7 @@ class Stores:
         """Raise DataError if the run needs inputs and targets, and a source's batches give no such pair."""
         if not self.converts:
             return
+        self.ignores_rows |= any(map(ignores_rows, sources))
         owner = "" if party is None else f" of party {party}"
         for source in sources:
             if isinstance(source, data.ConcatSource):

@@ -88,11 +88,11 @@ class HighestLoss(Selection):
         hosted_by_place = {place: party for place, party in enumerate(drawn) if party in self._hosted}
         store = self.store.of(list(hosted_by_place.values()))
         for place, party in hosted_by_place.items():
-            with loading_weights(self.model.module):
-                self.model.load(params)
-                self.buffers.enter(party)
-            # The sum of the party's losses, and its number of loss terms.
             with self.buffers.attributes.outside_parties():
+                with loading_weights(self.model.module):
+                    self.model.load(params)
+                    self.buffers.enter(party)
+                # The sum of the party's losses, and its number of loss terms.
                 total, count = self.measure.by_parties(store, [party])[0, 0]
             losses[place] = total / count if count else -np.inf
         # Each loss is known to one rank, so the sum over the ranks completes the array.

@@ -241,11 +241,12 @@ class Checkpointer:
     ) -> Snapshot:
         """Return :meth:`_lazy_snapshot` without the frozen weights, and with a pretrained model's files."""
         self.store_frozen()
-        snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), state, remote)
-        whole_model = snapshot.model
-        snapshot.model = self._frozen.without(whole_model)
-        if whole_model:
-            snapshot.pretrained = self._pretrained_tensors(whole_model, set(snapshot.model))
+        with self._context.buffers.attributes.hidden():  # A party may have changed model.config.
+            snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), state, remote)
+            whole_model = snapshot.model
+            snapshot.model = self._frozen.without(whole_model)
+            if whole_model:
+                snapshot.pretrained = self._pretrained_tensors(whole_model, set(snapshot.model))
         return snapshot
 
     def _pretrained_tensors(self, state: Mapping[str, Tensor], stored: set[str]) -> dict[str, Tensor]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from hpc_fl.comm import runtime
+from hpc_fl.comm.guard import report_error
 from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
@@ -28,7 +29,7 @@ from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.stopped import exit_if_stopped, handle_stop
 from hpc_fl.engine.session.successive import RUNS
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import EXIT_RESUME, ConfigError, FailedStopError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
@@ -170,7 +171,13 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
                 guarded.enter_context(runtime.guard(transport))
             exit_if_stopped(request)
             prepare_ranks(request.config, transport)
-            result = run_sessions(make, signals)
+            try:
+                result = run_sessions(make, signals)
+            except FailedStopError as error:
+                if transport.size > 1:  # The guard prints the error, and ends all ranks.
+                    raise
+                report_error(transport, error)
+                raise SystemExit(EXIT_RESUME) from error
         transport.close()
     return result
 

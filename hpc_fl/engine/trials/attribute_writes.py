@@ -1,16 +1,17 @@
-"""Under differential privacy, refuses a model whose steps read or collect tensors in plain attributes.
+"""Tries which of the attributes that a model's steps set are read by later steps and by an evaluation.
 
-No noise covers such a tensor, so a private run resets it. These trials show whether that changes the model.
+No noise of differential privacy covers a tensor in an attribute, so a private run resets it, and refuses a
+model whose steps read or collect such tensors.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.flat import FlatModel
@@ -22,7 +23,7 @@ from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import Change, ObjectState, Place
 from hpc_fl.models.state.set_up import are_close
 from hpc_fl.models.state.undo import trial
-from hpc_fl.training.party_attributes import plain_places, without_matches
+from hpc_fl.training.party_attributes import plain_places, state_names, without_matches
 
 FAILED: Final = "the forward pass has failed"
 
@@ -88,6 +89,42 @@ class AttributeTrial:
         names = sorted(set(map(str, changes.keys() - plain)))
         raise self._refusal(f"keeps {few(names)} from one call for the next")
 
+    def steps_read(self, places: Collection[Place]) -> bool:
+        """Return whether the values in ``places`` change a call's outputs, or what it sets."""
+        changes = self.changes()
+        with_all = self._step_with(changes)
+        return with_all[0] is FAILED or not are_close(with_all, self._step_with(changes.keys() - places))
+
+    def read_in_evaluation(self) -> list[str]:
+        """Return the names of the changed attributes that give an evaluation other outputs."""
+        changes = self.changes()
+        with_all = self._output_with(changes, evaluates=True)
+        if with_all is FAILED or are_close(with_all, self._output_with((), evaluates=True)):
+            return []
+        if not are_close(with_all, self._output_with(changes, evaluates=True)):  # The outputs are random.
+            return []
+
+        # The layers' attributes of one name are tried together, so that few calls are needed.
+        by_name: defaultdict[str, dict[Place, Change]] = defaultdict(dict)
+        for place, change in changes.items():
+            by_name[place.attribute(change.layer).rpartition(".")[2]][place] = change
+        read: dict[Place, Change] = {}
+        for group in by_name.values():
+            if not are_close(with_all, self._output_with(changes.keys() - group.keys(), evaluates=True)):
+                read |= group
+        return state_names(read or changes)
+
+    def _step_with(self, keep: Collection[Place]) -> list[object]:
+        """Return the outputs of a call with only the attributes in ``keep``, and what it has set."""
+        with trial(self.model.module, weights=False):
+            self.start.restore(keep)
+            outputs = self.call(gradients=True)
+            left: list[object] = []
+            for place, change in sorted(self.changes().items(), key=lambda item: str(item[0])):
+                left += [str(place), change.value, arrays_in(self.start, change)]
+            # The trial's end undoes what the call has written in place.
+            return [outputs, pytree.tree_map_only((Tensor, np.ndarray), _copied, left)]
+
     def _elements_after_call(self, keep: Collection[Place]) -> Counter[str]:
         with trial(self.model.module, weights=False):
             self.start.restore(keep)
@@ -106,20 +143,39 @@ class AttributeTrial:
 
     def outputs_with(self, keep: Collection[Place]) -> list[object]:
         """Return the outputs in the present mode and in evaluation, with only the attributes in ``keep``."""
-        outputs = []
-        for evaluates in (False, True):
-            with trial(self.model.module, weights=False):
-                self.start.restore(keep)
-                if evaluates:
-                    self.model.module.eval()  # An override may clear a cache.
-                outputs.append(self.call())
-        return outputs
+        return [self._output_with(keep, evaluates=evaluates) for evaluates in (False, True)]
+
+    def _output_with(self, keep: Collection[Place], *, evaluates: bool) -> object:
+        with trial(self.model.module, weights=False):
+            self.start.restore(keep)
+            if evaluates:
+                self.model.module.eval()  # An override may clear a cache.
+            return self.call()
 
     def _refusal(self, finding: str) -> ModelError:
         return ModelError(
             f"the model {finding}, and no noise of differential privacy covers that. Remove the attribute. "
             f"{self.advice}"
         )
+
+
+def arrays_in(start: ObjectState, change: Change) -> list[Tensor | np.ndarray[Any, Any]]:
+    """Return the tensors and arrays that a changed place holds, and the module did not at the record."""
+    return [held for held in start.new_objects(change.value) if isinstance(held, Tensor | np.ndarray)]
+
+
+@torch.no_grad()
+def vary_constant_weights(module: nn.Module) -> None:
+    """Move the trainable weights that start as a constant, since a head or a gate at zero hides its input."""
+    generator = torch.Generator().manual_seed(0)
+    for weight in module.parameters():
+        if weight.requires_grad and weight.eq(weight.flatten()[:1]).all():
+            noise = torch.randn(weight.shape, generator=generator, dtype=torch.float32, device="cpu")
+            weight.add_(noise.to(weight), alpha=0.1)
+
+
+def _copied(array: Tensor | np.ndarray[Any, Any]) -> Tensor | np.ndarray[Any, Any]:
+    return array.detach().clone() if isinstance(array, Tensor) else array.copy()
 
 
 def _tensor_elements(changes: Mapping[Place, Change]) -> Counter[str]:

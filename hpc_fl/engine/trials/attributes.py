@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
@@ -20,16 +20,23 @@ from hpc_fl.data.stores.parties import PartyStore, Request
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
-from hpc_fl.engine.trials.attribute_writes import AttributeTrial
+from hpc_fl.engine.trials.attribute_writes import AttributeTrial, arrays_in, vary_constant_weights
 from hpc_fl.engine.trials.input_caches import require_no_input_cache
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.state.object_state import ObjectState, Place
 from hpc_fl.models.state.undo import trial
-from hpc_fl.training.party_attributes import AttributeRules, is_attachment, state_names, without_matches
+from hpc_fl.training.party_attributes import (
+    AttributeRules,
+    is_attachment,
+    plain_places,
+    state_names,
+    without_matches,
+)
 
 _TRIAL_SAMPLES: Final = 4
+_LATE_STEP: Final = 1_000_000
 
 
 class FoundState(NamedTuple):
@@ -38,10 +45,14 @@ class FoundState(NamedTuple):
     Attributes:
         names: The attributes that each party must keep, which tie it to its rank and end an amplification.
         places: See ``set_by_forward`` of :class:`AttributeRules`.
+        unread: See :class:`AttributeRules`.
+        read_in_evaluation: The attributes that an evaluation reads, but gets only as they were built.
     """
 
     names: tuple[str, ...] = ()
     places: frozenset[Place] = frozenset()
+    unread: frozenset[Place] = frozenset()
+    read_in_evaluation: tuple[str, ...] = ()
 
 
 def parties_share_module(sizes: Int64Array, store: PartyStore, transport: Transport) -> bool:
@@ -75,6 +86,7 @@ def find_state(
     batches = _two_batches(parties.store)
     advice = _private_advice(config)
     carried: set[Place] = set()
+    reads = FoundState()
     for first, second in (batches, batches[::-1]):
         with trial(model.module):
             model.module.train()
@@ -87,14 +99,40 @@ def find_state(
                 carried |= AttributeTrial(model, start, second, resets, advice).carried(keeps_plain=True)
             if not (before.resumed or SHARED_ATTRIBUTES in accepted):
                 require_no_input_cache(model, start, parties, config.accept)
+            if first is batches[0] and state_names(changes):
+                with suppress(Exception):  # A probe that fails proves nothing.
+                    reads = _find_reads(model, start, batches, resets)
         if not state_costs_privacy:
             attaches = any(is_attachment(place, change.value) for place, change in changes.items())
             # A stored run that asks for moving parties has been allowed to move them.
             moves = before.resets_tensors and config.comm.move_parties
-            return FoundState(
-                () if moves else (*state_names(changes),), frozenset(() if attaches else changes)
-            )
-    return FoundState(tuple(sorted(map(str, carried))))
+            names = () if moves else (*state_names(changes),)
+            return reads._replace(names=names, places=frozenset(() if attaches else changes))
+    return reads._replace(names=tuple(sorted(map(str, carried))))
+
+
+def _find_reads(
+    model: FlatModel, start: ObjectState, batches: Sequence[Batch], resets: Collection[str]
+) -> FoundState:
+    """Return ``unread`` and ``read_in_evaluation``. Call this last in a trial that restores the weights."""
+    start.restore()
+    vary_constant_weights(model.module)
+    trials = [AttributeTrial(model, start, batch, resets, "") for batch in batches]
+    trials[0].call(gradients=True)
+    changes = trials[0].changes()
+    tensors = {place for place in changes.keys() - plain_places(changes) if arrays_in(start, changes[place])}
+    counters = [place for place in trials[0].counters() & changes.keys() if type(changes[place].value) is int]
+    is_read = not tensors
+    in_evaluation: set[str] = set()
+    for is_late in (False, True) if counters else (False,):
+        for place in counters if is_late else ():  # A step may read a tensor only after a warm-up.
+            start.assign(place, _LATE_STEP)
+        # A table may be read only for a batch of its own size, and a running mean only on another batch.
+        is_read = is_read or any(calls.steps_read(tensors) for calls in trials)
+        in_evaluation.update(trials[-1].read_in_evaluation())
+    return FoundState(
+        unread=frozenset(() if is_read else tensors), read_in_evaluation=(*sorted(in_evaluation),)
+    )
 
 
 def attribute_rules(
@@ -157,6 +195,8 @@ def attribute_rules(
         keeps=keeps,
         resets=resets,
         set_by_forward=found.places,
+        unread=found.unread,
+        read_in_evaluation=found.read_in_evaluation,
         copies=max(1, min(len(store.party_ids), visits // transport.size)),
         local_ranks=transport.local_size,
         has_callbacks=has_callbacks,

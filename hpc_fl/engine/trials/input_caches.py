@@ -2,11 +2,10 @@
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpc_fl.config.accept import SHARED_ATTRIBUTES, accept_setting
 from hpc_fl.core.flat import FlatModel
@@ -14,7 +13,7 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.data.stores.parties import Request
 from hpc_fl.engine.parties.parties import Parties
-from hpc_fl.engine.trials.attribute_writes import FAILED, AttributeTrial
+from hpc_fl.engine.trials.attribute_writes import FAILED, AttributeTrial, arrays_in, vary_constant_weights
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.state.object_state import Change, ObjectState, Place
 from hpc_fl.models.state.preserve import Digest, digest
@@ -39,7 +38,7 @@ def require_no_input_cache(
     with suppress(Exception):  # A probe that fails proves nothing.
         if _digests(start):
             start.restore()
-            _vary_constant_weights(model.module)
+            vary_constant_weights(model.module)
             first, second = (AttributeTrial(model, start, batch, (), "") for batch in _batches(parties))
             caches = _input_caches(first, second)
     if caches:
@@ -85,7 +84,7 @@ def _differing(start: ObjectState, first: dict[Place, Change], second: dict[Plac
     return {
         place
         for place in first.keys() & second.keys()
-        if not are_close(_arrays(start, first[place]), _arrays(start, second[place]))
+        if not are_close(arrays_in(start, first[place]), arrays_in(start, second[place]))
     }
 
 
@@ -119,29 +118,15 @@ def _is_read(of_later: dict[Place, Change], first: AttributeTrial, later: Attrib
     )
 
 
-def _arrays(start: ObjectState, change: Change) -> list[Tensor | np.ndarray[Any, Any]]:
-    return [held for held in start.new_objects(change.value) if isinstance(held, Tensor | np.ndarray)]
-
-
 def _digests(start: ObjectState) -> dict[Place, list[Digest | bytes]]:
     """Summarise the tensors and arrays that calls have left in attributes since the record."""
     digests = {}
     for place, change in start.changes().items():
-        if arrays := _arrays(start, change):
+        if arrays := arrays_in(start, change):
             digests[place] = [
                 digest(array) if isinstance(array, Tensor) else array.tobytes() for array in arrays
             ]
     return digests
-
-
-@torch.no_grad()
-def _vary_constant_weights(module: nn.Module) -> None:
-    """Move the trainable weights that start as a constant, since a head or a gate at zero hides its input."""
-    generator = torch.Generator().manual_seed(0)
-    for weight in module.parameters():
-        if weight.requires_grad and weight.eq(weight.flatten()[:1]).all():
-            noise = torch.randn(weight.shape, generator=generator, dtype=torch.float32, device="cpu")
-            weight.add_(noise.to(weight), alpha=0.1)
 
 
 def _batches(parties: Parties) -> list[Batch]:

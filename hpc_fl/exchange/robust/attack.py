@@ -99,13 +99,14 @@ class NanAttack:
         """Leave the aggregate unchanged."""
 
 
-def mislabelled(store: PartyStore, parties: int, classes: int) -> PartyStore:
+def mislabelled(store: PartyStore, parties: int, classes: int, ignored: int | None = None) -> PartyStore:
     """Apply the ``label_flip`` attack, which turns class c into class ``classes - 1 - c``.
 
     Args:
         store: The samples of this rank's parties. It is not modified.
         parties: The parties with ids below this number attack.
         classes: The number of classes.
+        ignored: The run's own marker of positions without a label.
 
     Returns:
         A store with the same features. Positions without a label keep their marker.
@@ -116,6 +117,7 @@ def mislabelled(store: PartyStore, parties: int, classes: int) -> PartyStore:
             return targets
         if targets.is_floating_point():  # one column for each class
             return targets.flip(-1)
-        return torch.where(targets == IGNORED, targets, classes - 1 - targets)
+        has_no_label = (targets == IGNORED) | (targets == (IGNORED if ignored is None else ignored))
+        return torch.where(has_no_label, targets, classes - 1 - targets)
 
     return store.relabelled(flip)

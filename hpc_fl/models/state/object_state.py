@@ -219,6 +219,17 @@ class ObjectState:
         """Return whether a value that :meth:`changes` has returned refers to one of the module's layers."""
         return any(id(held) in self._layers for held in self._reachable(value))
 
+    def holds_memory(self, address: int) -> bool:
+        """Return whether a recorded tensor's storage or a recorded array begins at ``address``."""
+        return address in self._recorded_memory
+
+    @cached_property
+    def _recorded_memory(self) -> set[int]:
+        recorded = self.objects.values()
+        tensors = {storage_address(held) for held in recorded if isinstance(held, Tensor)}
+        arrays = {held.ctypes.data for held in recorded if isinstance(held, np.ndarray)}
+        return tensors | arrays | self._registered_memory
+
     def new_objects(self, value: object) -> Iterator[object]:
         """Yield the mutable objects in a value that the module did not hold at the record."""
         return (held for held in self._reachable(value) if id(held) not in self.objects)
@@ -316,7 +327,7 @@ class ObjectState:
 
     @cached_property
     def _registered_memory(self) -> set[int]:
-        return set(map(_address, self._registered.values())) - {0}
+        return set(map(storage_address, self._registered.values())) - {0}
 
     def _record_tensor(self, tensor: Tensor, path: str) -> Iterable[tuple[str, object]]:
         for name in _TENSOR_HOOKS:
@@ -325,7 +336,7 @@ class ObjectState:
         if tensor.is_leaf and not tensor.is_inference():
             self._watch_attribute(tensor, path, "requires_grad")
             # A view of a weight changes with the weight, which is not this record's to restore.
-            if id(tensor) not in self._registered and _address(tensor) not in self._registered_memory:
+            if id(tensor) not in self._registered and storage_address(tensor) not in self._registered_memory:
                 self._record_values(tensor, path)
         if not (self._is_light and _is_ours(tensor)):
             return [(path, vars(tensor))]
@@ -461,7 +472,7 @@ def _rows_of(container: Any) -> list[Any] | None:
     return list(rows.values())
 
 
-def _address(tensor: Tensor) -> int:
+def storage_address(tensor: Tensor) -> int:
     """Return the address of a plain tensor's storage, and 0 for any other."""
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
     with suppress(RuntimeError):

@@ -53,7 +53,7 @@ from hpc_fl.training.evaluation.targets import (
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.objectives.losses import Loss
-from hpc_fl.training.objectives.objective import reads_batches
+from hpc_fl.training.objectives.objective import depends_on_batch, reads_batches
 
 __all__ = ["ConsensusEvaluator", "Evaluator", "Scores"]
 
@@ -134,6 +134,9 @@ class Evaluator:
         if self.function is not None:  # The test set is not divided among the ranks.
             return
         self._share, self._part = self._held_out_share()
+        self._batched_share = self._share, self._part
+        if self.test is not None and depends_on_batch(self.model, self.loss):
+            self._batched_share = self._all_held_out, (self.transport.rank, self.transport.size)
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()
             self.pooling.count(self._target_share, self._people)
@@ -255,10 +258,10 @@ class Evaluator:
             return self._by_party.sum(0), None if metrics is None else metrics.compute()
 
         if metrics is None:
-            return self._measure.total(self._share, self._part), None
+            return self._measure.total(*self._batched_share), None
         if metrics.replicated:  # Every rank observes all test samples, so the metrics need no message.
             self._measure.total(self._all_held_out, observe=metrics.observe)
-        sums = self._measure.total(self._share, self._part, None if metrics.replicated else metrics.observe)
+        sums = self._measure.total(*self._batched_share, None if metrics.replicated else metrics.observe)
         return sums, metrics.compute()
 
     @evaluating()
@@ -368,7 +371,7 @@ class Evaluator:
         """Score the model on this rank's samples, and sum no score over the ranks (collective)."""
         with loading_weights(self.model.module):
             self.buffers.enter_mean(self.transport)
-        sums = self._measure.total(self._share, self._part)
+        sums = self._measure.total(*self._batched_share)
         self._by_party = None
         rows, _, parties = self._own_scores(None)
         scores = Scores(float("nan"), None, None, repeated=True, in_unit_range=self._measure.in_unit_range)

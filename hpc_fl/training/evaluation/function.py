@@ -187,7 +187,7 @@ def _call_afresh(module: nn.Module, call: Callable[[int], object], draw: int) ->
 
 @contextmanager
 def _undone(model: FlatModel) -> Iterator[None]:
-    """Undo what the block does to the model, unless it fails. Raise ModelError for a lasting change.
+    """Undo what the block does to the model, also if it fails. Raise ModelError for a lasting change.
 
     The trained values are copied to the host. A frozen base may be far larger, and is only checked.
     """
@@ -203,17 +203,21 @@ def _undone(model: FlatModel) -> Iterator[None]:
     for tensor in leaves:
         tensor.grad = None
 
-    with preserved_buffers(module):
-        yield
-        unrestored = list(map(str, objects.restore()))
-        for tensor, memory, grad, requires_grad in before:  # This undoes casts, moves and backward passes.
-            tensor.grad = None
-            tensor.data = memory
-            tensor.requires_grad_(requires_grad)
-            tensor.grad = grad
-    for name, value in party_frozen.items():
-        frozen[name].copy_(value)
-    model.load(values)
+    try:
+        with preserved_buffers(module):
+            try:
+                yield
+            finally:
+                unrestored = list(map(str, objects.restore()))
+                for tensor, memory, grad, requires_grad in before:  # This undoes casts, moves and gradients.
+                    tensor.grad = None
+                    tensor.data = memory
+                    tensor.requires_grad_(requires_grad)
+                    tensor.grad = grad
+    finally:
+        for name, value in party_frozen.items():
+            frozen[name].copy_(value)
+        model.load(values)
 
     unrestored += [name for name, tensor in frozen.items() if digest_in_place(tensor) != digests[name]]
     if unrestored:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import isnan, nan
 from typing import Final, NamedTuple
 
@@ -14,13 +14,14 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.data.source import Source
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import EvaluationError, FailedStopError, ModelError
 from hpc_fl.training.evaluation.function import EvaluationBatches, IsolatedFunction
 from hpc_fl.training.evaluation.measure import Spread, spread_of
 from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.pooling import allgather_site_scores
 from hpc_fl.training.evaluation.scores import Scores
+from hpc_fl.training.stopped_calls import repeated_after_stop
 
 _BUILT_IN: Final = ("loss", "accuracy")
 
@@ -156,7 +157,7 @@ class FunctionScorer:
     def _call(self, calls: list[Call], store: PartyStore, owner: int, party: int | None) -> None:
         """Score the samples of ``owner`` in ``store`` as ``party``, and append the result to ``calls``.
 
-        A ModelError is kept until :meth:`combine`, so that all ranks raise it.
+        A ModelError, or a failure after a stop signal, is kept until :meth:`combine` for all ranks to raise.
         """
         if self._failure is not None:
             return
@@ -164,9 +165,10 @@ class FunctionScorer:
             store = store.as_loader()
         batches = EvaluationBatches(store, owner, self.batch_size, self.device, self.cast_for)
         name = None if party is None else self.store.name_of(party)
+        call = partial(self.function, batches, party, name, is_first_call=self.has_made_no_call)
         try:
-            scores = self.function(batches, party, name, is_first_call=self.has_made_no_call)
-        except ModelError as error:
+            scores = repeated_after_stop(call, "evaluate.function")
+        except (ModelError, FailedStopError) as error:
             self._failure = str(error)
             return
         calls.append(Call(party, len(batches.dataset), scores))
@@ -179,7 +181,7 @@ class FunctionScorer:
         """Return the scores of all ranks' calls since the last time. Every rank must call this.
 
         Raises:
-            ModelError: On every rank, if the function has returned or done something invalid on one.
+            EvaluationError: On every rank, if the function has returned or done something invalid on one.
         """
         calls = self._gather()
         self.has_made_no_call = False
@@ -216,7 +218,7 @@ class FunctionScorer:
         calls = Calls([], [], [])
         for failure, rank_calls in allgather_site_scores(self.transport, self.ledger, message):
             if failure is not None:
-                raise ModelError(failure)
+                raise EvaluationError(failure)
             for calls_of_kind, received in zip(calls, rank_calls, strict=True):
                 calls_of_kind.extend(Call(*call) for call in received)
         for calls_of_kind in calls:

@@ -38,7 +38,7 @@ def may_join(model: FlatModel, loss: Loss) -> bool:
 
 
 class JoinedBatches:
-    """Joins batches on ``device``, until half of its memory is in use. The size only ever shrinks.
+    """Joins batches on ``device``, until half of its memory is in use. Training never raises the size.
 
     Args:
         device: The GPU.
@@ -49,11 +49,19 @@ class JoinedBatches:
         self._device = device
         self._sharing_ranks = ceil_div(local_ranks, gpu_use([device])["host_gpus"])
         self._bytes = GPU_BATCH_BYTES // self._sharing_ranks
+        self._outputs_differ = False
+        self._is_untrained = True
+
+    def end_set_up(self) -> None:
+        """Forget a comparison before the first round, when the outputs hardly differ between samples."""
+        if self._is_untrained:
+            self._is_untrained = False
+            self._outputs_differ = False
 
     def first(self, sizes: list[int], sample_bytes: int) -> list[int]:
         """Return the first ``sizes``, to be joined. ``sample_bytes`` is one sample's largest activation."""
         count = min(len(sizes), self._bytes // (sizes[0] * sample_bytes))
-        if count < 2 or not self.check_room():
+        if count < 2 or self._outputs_differ or not self.check_room():
             return sizes[:1]
         return sizes[:count]
 
@@ -79,7 +87,8 @@ class JoinedBatches:
             is_near = (last - single).abs() <= _ROUNDING * deviation
             if (is_near | (last == single)).all():  # Equal infinities have no difference.
                 return True
-        self.shrink(0)
+        self._outputs_differ = True
+        torch.cuda.empty_cache()
         return False
 
     def shrink(self, nbytes: int) -> None:

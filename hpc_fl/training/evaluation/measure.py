@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.gate import MessageKind, declare
 from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
@@ -124,6 +125,8 @@ class Measure:
     def compare_again(self) -> None:
         """Have the next joined batch compared, because training can make outputs depend on their batch."""
         self._is_compared = False
+        if self._joined is not None:
+            self._joined.end_set_up()
 
     @property
     def in_unit_range(self) -> bool | None:
@@ -146,7 +149,7 @@ class Measure:
     ) -> Values:
         """Return the sums (3, 2) of :func:`score_terms` over all samples in ``store``.
 
-        Of a store that is read on demand, only the batches of ``part``, (rank, ranks), are scored.
+        Only the batches of ``part``, (rank, ranks), are scored.
         """
         return download_sums([self.total_on_device(store, part, observe)]).reshape(3, 2)
 
@@ -156,7 +159,18 @@ class Measure:
         """Return :meth:`total` without waiting for the GPU, for :func:`download_sums`."""
         if reads_batches(self._model, store):
             return _sum_rows(self._scan(store, store.party_ids, part, observe))
-        return _sum_rows(self._terms(store.x, store.y, observe))
+        if not self._loss.reduces or not len(store.x):
+            return _sum_rows(self._terms(store.x, store.y, observe))
+        # A scalar loss may depend on its batch, so a batch depends on no rank, and mixes no parties.
+        rank, ranks = part
+        terms = [torch.zeros(0, 3, 2, dtype=torch.float64, device=self._model.device)]
+        for party in np.asarray(store.party_ids)[store.counts > 0].tolist():
+            x, y = store[party]
+            sizes = [len(batch) for batch in self._batches(x)]
+            for place in np.array_split(np.arange(len(sizes)), ranks)[rank]:
+                rows = slice(sum(sizes[:place]), sum(sizes[: place + 1]))
+                terms.append(self._terms(x[rows], y[rows], observe))
+        return _sum_rows(torch.cat(terms))
 
     def by_parties(
         self, store: PartyStore, parties: Sequence[int], observe: Observer | None = None
@@ -404,12 +418,14 @@ def _trial(model: FlatModel) -> Iterator[None]:
 def _activation_bytes(model: FlatModel, x: Tensor) -> int:
     """Return the bytes per sample of the largest input or layer output, found by a forward pass."""
     sizes = [x.nbytes]
-    handles = [
-        layer.register_forward_hook(
-            lambda _layer, _inputs, output: sizes.append(output.nbytes if isinstance(output, Tensor) else 0)
+
+    def note(_layer: nn.Module, _inputs: object, output: object) -> None:
+        parts = pytree.tree_leaves(output)  # Recurrent layers and attention return tuples.
+        sizes.extend(
+            part.nbytes for part in parts if isinstance(part, Tensor) and part.layout == torch.strided
         )
-        for layer in model.module.modules()
-    ]
+
+    handles = [layer.register_forward_hook(note) for layer in model.module.modules()]
     with _trial(model):
         model(x)
     for handle in handles:

@@ -28,7 +28,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.signatures import signature
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.errors import ConfigError, HpcFlError
+from hpc_fl.errors import ConfigError, EvaluationError
 from hpc_fl.training.evaluation.measure import Sum, ring_bytes
 from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.objectives.losses import IGNORED
@@ -204,7 +204,7 @@ class UserMetrics:
         """Return the scores of all batches since the last call. Every rank must call this, and gets the same.
 
         Raises:
-            HpcFlError: On every rank, if a metric fails or returns something other than numbers.
+            EvaluationError: On every rank, if a metric fails or returns something other than numbers.
         """
         try:
             if self._transport.size > 1 and not self.replicated:
@@ -291,7 +291,7 @@ class UserMetrics:
         failures = [(name, reason), *((name, reason) for _, name, reason in replies)]
         for name, reason in failures:
             if name:
-                raise HpcFlError(
+                raise EvaluationError(
                     f"metric {name!r} failed ({reason}). A metric gets CPU tensors (outputs, targets), for "
                     "classes logits (n, C) and labels (n,), and returns a number or a mapping of numbers. If "
                     "collate_fn mixes the labels, as MixUp does, give from_torch a plain test_collate_fn."

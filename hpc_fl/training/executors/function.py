@@ -1,8 +1,9 @@
 """The executor that hands each party's local training to the user's own function."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import isfinite, nan
 from typing import Any, Literal, TypeAlias
 
@@ -28,6 +29,7 @@ from hpc_fl.training.function_state import pack_state, unpack_state
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.rounding import changed_share
 from hpc_fl.training.seeding import Stream
+from hpc_fl.training.stopped_calls import repeated_after_stop
 
 
 @dataclass(frozen=True)
@@ -173,6 +175,12 @@ class FunctionExecutor(LoopExecutor):
         self._constants = self._digests()
         yield from super().train(party_ids, received, round_, hook)
 
+    def _train_seeded(
+        self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None
+    ) -> Trained:
+        train = partial(super()._train_seeded, feed, party_id, received, hook)
+        return repeated_after_stop(train, "training.local")
+
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
         if hook is not None:
             raise ConfigError(
@@ -186,6 +194,7 @@ class FunctionExecutor(LoopExecutor):
         optimizer = self._work.optimizer
         seed_generators(key(feed.seed, Stream.LOCAL, feed.round_, party_id), model.devices)
         self._enter(party_id, received)
+        own_objects = buffers.attributes.objects_of(party_id)
         devices = tuple(dict.fromkeys([model.input_device, *model.devices]))
         state = unpack_state(buffers.function_state.get(party_id, {}), devices)
         rate = optimizer.learning_rate(feed.round_)
@@ -207,6 +216,8 @@ class FunctionExecutor(LoopExecutor):
             loss = metrics.pop("loss", 0.0) if is_valid else nan
         except BaseException:
             self._untouched.restore()
+            if own_objects is not None:
+                own_objects.restore()
             raise
         buffers.attributes.leave(party_id, feed.round_, self._untouched.restore)
 
@@ -229,6 +240,10 @@ class FunctionExecutor(LoopExecutor):
         try:
             with torch.enable_grad(), self._isolation.party(model.input_device), model.casting(cache=False):
                 metrics = _as_metrics(self._function(model.module, batches, context))
+        except Exception:
+            with suppress(Exception):  # The function's own error is the one to report.
+                self._collect(uncast)  # A repeated call needs the tensors in their places.
+            raise
         finally:
             # Undo any unfreezing of what is not exchanged, and drop the function's gradients.
             for name, parameter in model.module.named_parameters():
@@ -258,15 +273,8 @@ class FunctionExecutor(LoopExecutor):
             raise ModelError(
                 f"training.local: the function has replaced or removed {few(replaced)}. {advice}"
             )
-        # Lightning ends by moving the model to the CPU.
-        has_moved = {param.device for param in after.values()} - {*model.devices}
         dtypes = {segment.name: after[segment.name].dtype for segment in model.segments}
-        uncast.restore()
-        if has_moved:
-            model.module.to(model.device)
-
-        model.collect_parameters()
-        model.collect_buffers()
+        self._collect(uncast)
         if changed := sorted(name for name, _ in self._digests().items() - self._constants.items()):
             raise ModelError(
                 f"training.local: the function has changed {few(changed)}, which the model treats as "
@@ -280,6 +288,17 @@ class FunctionExecutor(LoopExecutor):
         if context.party not in rounding.changed_shares:
             rounding.changed_shares[context.party] = changed_share(model, received, dtypes)
         return metrics
+
+    def _collect(self, uncast: UncastTensors) -> None:
+        """Undo the function's casts and moves, and bring its weights and buffers into the flat buffer."""
+        model = self._model
+        # Lightning ends by moving the model to the CPU.
+        has_moved = {param.device for param in self._parameters.values()} - {*model.devices}
+        uncast.restore()
+        if has_moved:
+            model.module.to(model.device)
+        model.collect_parameters()
+        model.collect_buffers()
 
     def _digests(self) -> dict[str, Digest]:
         """Summarise the frozen parameters and constant buffers, so that writes through ``.data`` show."""

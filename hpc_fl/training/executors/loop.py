@@ -103,11 +103,17 @@ class LoopExecutor:
             for place, party_id in enumerate(party_ids):
                 values = received if isinstance(received, Tensor) else received[place]
                 naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()
-                stream = key(seed, Stream.LOCAL, round_, party_id, self.part.start or 0)
-                numpy_seed = seeded_numpy(stream, enabled=self._work.seeds_numpy)
-                with naming, numpy_seed, activity.training([party_id], round_):
-                    trained = self._train_one(feed, party_id, values, hook)
+                with naming, activity.training([party_id], round_):
+                    trained = self._train_seeded(feed, party_id, values, hook)
                 yield trained
+
+    def _train_seeded(
+        self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None
+    ) -> Trained:
+        """Train one party, with its own seed for NumPy and :mod:`random`."""
+        stream = key(feed.seed, Stream.LOCAL, feed.round_, party_id, self.part.start or 0)
+        with seeded_numpy(stream, enabled=self._work.seeds_numpy):
+            return self._train_one(feed, party_id, received, hook)
 
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
         model = self._model

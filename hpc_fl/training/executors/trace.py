@@ -34,7 +34,7 @@ from hpc_fl.models.state.object_state import ObjectState
 from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
-from hpc_fl.training.objectives.losses import Loss, batch_loss
+from hpc_fl.training.objectives.losses import IGNORED, Loss, batch_loss
 
 _TRACING: Final = Lock()
 """``make_fx`` patches ``nn.Module`` for the whole process, so only one thread may trace at a time."""
@@ -152,6 +152,11 @@ class PartySteps:
         A sample's weight is 1/b in a full batch and 0 for padding. Leading dimensions are kept.
         """
         prepared = self._loss.prepare(y, weights)
+        if prepared is None and y.dim() == weights.dim() and not self._loss.counts_every_row:
+            # Spread each batch's total weight over the samples whose label is not ignored.
+            counted = weights * (self._loss.masked(y) != IGNORED)
+            factor = weights.sum(-1, keepdim=True) / counted.sum(-1, keepdim=True)
+            weights = counted * factor.nan_to_num(nan=0, posinf=0)
         self._closed_form = prepared is not None
         return (y, weights) if prepared is None else prepared
 

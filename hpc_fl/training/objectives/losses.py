@@ -47,6 +47,8 @@ class Loss(ABC):
     """Whether float targets are probabilities of classes, in the shape of the outputs."""
     ignored: int = IGNORED
     """A label that counts as little as :data:`IGNORED`."""
+    ignores_rows: bool = False
+    """Whether a sample's only label may be :data:`IGNORED`. Otherwise such labels need no counting."""
     reduces: bool = False
     """Whether a user's function returns one number for a whole batch, so that no sample has its own loss."""
 
@@ -61,6 +63,11 @@ class Loss(ABC):
         if self.takes_soft_labels and targets.is_floating_point():
             return targets.argmax(1 if self.classes_first else -1)
         return self.masked(targets)
+
+    @property
+    def counts_every_row(self) -> bool:
+        """Whether no label is ignored, if the samples have one each."""
+        return self.ignored == IGNORED and not self.ignores_rows
 
     @property
     def default_score(self) -> str:
@@ -110,7 +117,9 @@ _SMALLEST_PROBABILITY: Final = 1e-30
 def batch_loss(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return a batch's mean loss over all positions that are not ignored, as torch reduces it."""
     if isinstance(loss, CustomLoss):
-        return loss.values(outputs, targets).mean()
+        losses = loss.values(outputs, targets)
+        shares = loss.shares(targets) if losses.dim() else None
+        return losses.mean() if shares is None else (losses * shares).sum() / batch_weight(loss, targets)
     losses = loss.per_sample(outputs, targets)
     shares = loss.shares(targets)
     return losses.mean() if shares is None else losses.sum() / batch_weight(loss, targets)
@@ -129,7 +138,7 @@ def _mean_over_positions(values: Tensor, dims: int) -> Tensor:
 
 def _label_shares(loss: Loss, targets: Tensor) -> Tensor | None:
     """Return :meth:`Loss.shares` for a loss that is a mean over the labels that are not ignored."""
-    if targets.is_floating_point() or (targets.dim() == 1 and loss.ignored == IGNORED):
+    if targets.is_floating_point() or (targets.dim() == 1 and loss.counts_every_row):
         return None
     return _mean_over_positions((loss.masked(targets) != IGNORED).float(), 1)
 
@@ -163,7 +172,7 @@ class CrossEntropy(Loss):
     def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...] | None:
         if targets.is_floating_point():
             return None
-        if targets.dim() > weights.dim() or self.ignored != IGNORED:
+        if targets.dim() > weights.dim() or not self.counts_every_row:
             # A sample has several positions. Spread the batch's total weight over those that are not
             # ignored. An ignored position gets the weight 0, and any valid label.
             targets = self.masked(targets)
@@ -378,7 +387,9 @@ class CustomLoss(Loss):
         return losses if shares is None else losses * shares
 
     def shares(self, targets: Tensor) -> Tensor | None:
-        return _label_shares(self, targets) if self.reduces and self.classifies else None
+        # A sample's own loss may be any function of its positions, so only a whole sample is left out.
+        is_counted = self.classifies and (self.reduces or targets.dim() == 1)
+        return _label_shares(self, targets) if is_counted else None
 
     def values(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the function's result: each sample's loss (b,), or the scalar loss of several samples."""

@@ -67,9 +67,17 @@ def reads_batches(model: FlatModel, store: PartyStore) -> bool:
     return store.on_demand or not model.call.plain
 
 
+def depends_on_batch(model: FlatModel, loss: Loss) -> bool:
+    """Return whether the loss is a batch's scalar that need not be a mean, as a sum is not."""
+    return loss.reduces or (isinstance(loss, OwnLoss) and not model.call.additive)
+
+
 def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
     """Return the number of labels or rows over which a batch's loss is the mean."""
-    if batch.targets is None or (isinstance(loss, CustomLoss) and not (loss.reduces and loss.classifies)):
+    if batch.targets is None:
+        return batch.rows
+    is_by_rows = isinstance(loss, CustomLoss) and not (loss.reduces and loss.classifies)
+    if is_by_rows and loss.shares(batch.targets[:0]) is None:
         return batch.rows
     targets = call.predicted(loss.labels_of(batch.targets))
     if isinstance(loss, OwnLoss) and not call.per_label:

@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 import torch
 
+from hpc_fl.config import make_config
 from hpc_fl.data import Dataset, LocalData, from_arrays, function
+from hpc_fl.engine.plan.data.classes import with_classes
 from hpc_fl.errors import DataError
 from hpc_fl.tables import npz
 
@@ -87,7 +89,7 @@ def test_npz_says_where_it_looked(tmp_path: Path) -> None:
 def test_npz_takes_the_number_of_classes(tmp_path: Path) -> None:
     assert npz(saved(tmp_path), classes=7).classes == 7
     with pytest.raises(DataError, match="label 3"):
-        npz(saved(tmp_path), classes=3)
+        with_classes(make_config({}), npz(saved(tmp_path), classes=3), own_model=False)
 
 
 def test_functions_may_return_arrays_tensors_or_a_data_set() -> None:

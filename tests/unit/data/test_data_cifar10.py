@@ -6,7 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hpc_fl.config import make_config
 from hpc_fl.data import cifar10
+from hpc_fl.engine.plan.data.classes import with_classes
 from hpc_fl.errors import DataError
 
 FOLDER = "cifar-10-batches-bin"
@@ -99,4 +101,4 @@ def test_a_label_beyond_nine_is_refused(folder: Path) -> None:
     path = folder / FOLDER / NAMES[0]
     path.write_bytes(bytes([10]) + path.read_bytes()[1:])
     with pytest.raises(DataError, match="label 10"):
-        cifar10(folder, verify=False)
+        with_classes(make_config({}), cifar10(folder, verify=False), own_model=False)

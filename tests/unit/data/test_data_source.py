@@ -107,7 +107,7 @@ def test_a_data_set_whose_parts_do_not_fit_is_refused() -> None:
     with pytest.raises(DataError, match="in train and"):
         Dataset("d", source, ArraySource(X.reshape(6, 4), Y), 3)
     with pytest.raises(DataError, match="label 2 in train"):
-        Dataset("d", source, source, 2)
+        Dataset("d", source, source, 1)  # A single label beyond the classes may be the ignored one.
     with pytest.raises(DataError, match="test part has no samples"):
         Dataset("d", source, empty, 3)
     with pytest.raises(DataError, match="one sample shape"):

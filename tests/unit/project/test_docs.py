@@ -288,7 +288,7 @@ def test_own_code_runs_by_name_and_from_a_script(
     from hpc_fl.engine.session import train
 
     page = ROOT / "docs" / "train" / "model.md"
-    module, script, _metrics, _plateau = blocks(page, "python")
+    module, script, _buffer, _metrics, _plateau = blocks(page, "python")
     (tmp_path / "mine.py").write_text(module)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))

@@ -73,6 +73,7 @@ class Online:
         except MissingDataError as error:  # The run has trained on these files, so its input was valid.
             raise DataError(str(error)) from error
         before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split, resumed=True)
+        ignored_rows = parties.stores is not None and parties.stores.ignores_rows
         reloaded = make_parties(
             self.config, opened, self.transport, self.device, parties.placement, before, parties.stores
         )
@@ -90,6 +91,13 @@ class Online:
             raise DataError(
                 f"{reloaded.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
                 "parties, columns or classes than at the start; the model cannot take them: begin a new run"
+            )
+
+        has_new_ignored_rows = parties.stores is not None and parties.stores.ignores_rows > ignored_rows
+        if has_new_ignored_rows and self.config.training.ignore_label is None:
+            raise DataError(
+                f"{reloaded.dataset.name}: the data read before round {round_ + 1} (data.online) are the "
+                "first with the label -100. Resume the run, whose loss then leaves these samples out."
             )
 
         for reason in reloaded.unbounded:

@@ -50,6 +50,7 @@ from hpc_fl.engine.parties.parties import (
 )
 from hpc_fl.engine.parties.stores import Stores, is_seldom_needed
 from hpc_fl.engine.plan.components import Components, make_components
+from hpc_fl.engine.plan.data.classes import with_classes
 from hpc_fl.engine.plan.data.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.engine.plan.data.in_memory import require_splittable_batches
 from hpc_fl.engine.plan.data.named_checks import (
@@ -70,10 +71,10 @@ from hpc_fl.training.seeding import Stream
 
 def read_divided(config: Config) -> tuple[Config, data.Dataset | data.LocalData]:
     """Open the configured data, and return them with the division into parties that a new run would use."""
-    opened = read_data(config)
+    own_model = isinstance(config.model, Custom)
+    opened = with_classes(config, read_data(config), own_model=own_model)
     config = with_sites_as_parties(config, opened, unset_division(config))
     if isinstance(opened, data.LocalData) and opened.plain is not None:  # Their labels may be codes.
-        own_model = isinstance(config.model, Custom)
         opened, _ = data_hooks().preprocess_tables(config, opened, solo(), NEW_RUN, own_model=own_model)
     return config, opened
 
@@ -138,7 +139,8 @@ def make_parties(
         if classes is None:
             raise ConfigError("simulate.attack: label_flip needs classes, and their number to be known")
         attackers = config.attack.parties
-        parties = parties.with_samples(lambda store: mislabelled(store, attackers, classes))
+        ignored = config.training.ignore_label
+        parties = parties.with_samples(lambda store: mislabelled(store, attackers, classes, ignored))
     if _learns_labels_as_numbers(config, parties):
         parties = replace(parties, dataset=replace(parties.dataset, classes=None))
     if config.data.augment is None:

@@ -299,6 +299,12 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
     loss = context.work.loss
     if not config.calls_model:
         return
+    if (rules := context.executors.attributes) is not None and rules.read_in_evaluation:
+        yield (
+            f"warning: the model's predictions read {few(rules.read_in_evaluation)}, which each party "
+            "changes in training. The scores, result.model and the model's file have the value with which "
+            "the model was built. To average and save a tensor, use register_buffer."
+        )
     if call.dropped:
         yield f"the model does not take the batch entries {few(sorted(call.dropped))}, which are left out"
     if call.unused_loss and config.training.local is None:

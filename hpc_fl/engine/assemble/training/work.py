@@ -24,7 +24,13 @@ from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.components import optimizer_of
 from hpc_fl.engine.plan.data.data_privacy import is_protected
 from hpc_fl.engine.plan.data.in_memory import require_supported_batches
-from hpc_fl.engine.plan.training.loss import balanced, check_shift, check_targets, make_loss
+from hpc_fl.engine.plan.training.loss import (
+    balanced,
+    check_shift,
+    check_targets,
+    make_loss,
+    with_ignored_rows,
+)
 from hpc_fl.engine.trials.forward import TrialResult
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
@@ -66,6 +72,8 @@ def make_work(
     _require_same_call(trial, transport)
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
     loss = built.loss or make_loss(config, parties.dataset, trial)
+    if config.calls_model and parties.stores is not None and parties.stores.ignores_rows:
+        loss = with_ignored_rows(loss, trial)
     if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
         raise ConfigError(
             f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "

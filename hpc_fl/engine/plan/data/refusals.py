@@ -6,6 +6,7 @@ Reading the data only finds these cases, because a stored run must still resume 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -50,7 +51,7 @@ def require_dense_labels(config: Config, opened: Dataset | LocalData) -> None:
     if not advice or not opened.classes or config.training.loss in LOSSES_OF_NUMBERS:
         return
 
-    sources = _sources(opened)
+    sources = [*chain(*sources_of(opened))]
     labels = [values for source in sources if (values := target_labels(source)) is not None]
     # Integer inputs are tokens, whose vocabulary the classes must cover.
     if not labels or sources[0].rows(np.empty(0, np.int64))[0].dtype.kind != "f":
@@ -68,8 +69,9 @@ def require_dense_labels(config: Config, opened: Dataset | LocalData) -> None:
         )
 
 
-def _sources(opened: Dataset | LocalData) -> Sequence[Source]:
+def sources_of(opened: Dataset | LocalData) -> tuple[Sequence[Source], Sequence[Source]]:
+    """Return the sources of the training samples, and those of the test samples."""
     if isinstance(opened, Dataset):
-        return opened.train, opened.test
-    of_parties = [source for party in opened.parties.values() for source in (party.train, party.held_out)]
-    return [source for source in (*of_parties, opened.test) if source is not None]
+        return [opened.train], [opened.test]
+    tests = [*(party.held_out for party in opened.parties.values()), opened.test]
+    return [party.train for party in opened.parties.values()], [test for test in tests if test is not None]

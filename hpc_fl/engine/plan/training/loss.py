@@ -96,7 +96,7 @@ def make_loss(
 def _with_ignored_label(config: Config, loss: Loss, trial: TrialResult) -> Loss:
     """Let the loss and the scores ignore ``training.ignore_label``, or else a criterion's own such label."""
     label = config.training.ignore_label
-    has_classes = loss.classifies and class_dims(trial.outputs, trial.targets) and not isinstance(loss, Hinge)
+    has_classes = _has_class_scores(loss, trial)
     if label is not None and not has_classes:
         raise ConfigError(
             "training.ignore_label: needs integer labels, an output for each class, and cross-entropy or "
@@ -105,6 +105,23 @@ def _with_ignored_label(config: Config, loss: Loss, trial: TrialResult) -> Loss:
     if label is None and has_classes and isinstance(loss, CustomLoss):
         label = getattr(loss.function, "ignore_index", None)
     return ignoring(loss, label) if isinstance(label, int) else loss
+
+
+def with_ignored_rows(loss: Loss, trial: TrialResult) -> Loss:
+    """Return the loss for data in which some samples have an ignored label, or raise DataError."""
+    if not _has_class_scores(loss, trial):
+        raise DataError(
+            f"some samples have the label {IGNORED}, which needs an output for each class, and cross-entropy "
+            "or your own loss. Remove these samples."
+        )
+    loss = ignoring(loss, loss.ignored)
+    loss.ignores_rows = True
+    standard_loss(loss).ignores_rows = True
+    return loss
+
+
+def _has_class_scores(loss: Loss, trial: TrialResult) -> bool:
+    return loss.classifies and bool(class_dims(trial.outputs, trial.targets)) and not isinstance(loss, Hinge)
 
 
 def loss_name(loss: Loss) -> str:
@@ -354,7 +371,8 @@ def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
     if standard_loss(loss) is not LOSSES["cross_entropy"] or classes is None or unknown:
         raise ConfigError(
             "training.balance_classes: needs one class a sample, the built-in cross-entropy without "
-            "ignore_label, and data that fit into memory or whose labels are known without reading them"
+            "ignored labels, and data that fit into memory or whose labels are known without reading them. "
+            "Otherwise pass loss=nn.CrossEntropyLoss(weight)."
         )
 
     all_labels = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
