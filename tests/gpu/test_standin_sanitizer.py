@@ -333,3 +333,22 @@ def test_a_resized_storage_keeps_its_values_and_frees_its_old_block(repaired):
         x.untyped_storage().resize_(0)
         assert torch.cuda.memory_allocated() == before - 20
     assert bool(found) != repaired, found
+
+
+def test_an_array_that_another_gpu_makes_during_a_free_is_no_race(monkeypatch):
+    release = cupy._array._release
+    made = []
+
+    def allocate_and_release(*arguments):
+        """Do what another rank's thread may do at this moment."""
+        if not made:
+            made.append(None)
+            with cupy.cuda.Device(1):
+                made.append(cupy.ones(3, "bool"))
+        release(*arguments)
+
+    monkeypatch.setattr(cupy._array, "_release", allocate_and_release)
+    with standin.sanitize() as found:
+        cupy.ones(3, "bool")
+    assert len(made) == 2
+    assert not found, found

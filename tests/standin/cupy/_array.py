@@ -24,7 +24,7 @@ DLPACK_CUDA = 2
 _capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
     ("PyCapsule_GetPointer", ctypes.pythonapi)
 )
-_charged = set()
+_allocations = weakref.WeakValueDictionary()
 
 
 class DLPackMemory:
@@ -51,20 +51,33 @@ def _owner(values):
     return values
 
 
-def _charge(owner, device):
-    """Count a new allocation towards the device's memory until it is freed."""
-    if not isinstance(owner, np.ndarray) or id(owner) in _charged:
-        return
-    if not library().charge(device, owner.nbytes):
-        raise cuda.OutOfMemoryError(f"Out of memory allocating {owner.nbytes:,} bytes on device {device}")
-    _charged.add(id(owner))
-    address = owner.ctypes.data if owner.nbytes else 0
-    library().add_cupy_block(address, owner.nbytes, _current_queue(device))
-    weakref.finalize(owner, _release, id(owner), device, address, owner.nbytes)
+class _Allocation:
+    """Holds a new array, which counts towards the device's memory until its last view is gone.
+
+    NumPy frees an array's memory before its finalisers run. Another thread could then get the address while
+    the sanitizer still takes it for the old block. So the finaliser is this holder's, and not the array's.
+    """
+
+    def __init__(self, owner, device):
+        if not library().charge(device, owner.nbytes):
+            raise cuda.OutOfMemoryError(f"Out of memory allocating {owner.nbytes:,} bytes on device {device}")
+        self.owner = owner
+        address = owner.ctypes.data if owner.nbytes else 0
+        library().add_cupy_block(address, owner.nbytes, _current_queue(device))
+        weakref.finalize(self, _release, device, address, owner.nbytes)
 
 
-def _release(key, device, address, nbytes):
-    _charged.remove(key)
+def _charged(values, device):
+    """Return ``values``, as a view of an _Allocation if their memory is new."""
+    owner = _owner(values)
+    if not isinstance(owner, np.ndarray):
+        return values
+    if (allocation := _allocations.get(id(owner))) is None:
+        allocation = _allocations[id(owner)] = _Allocation(owner, device)
+    return np.asarray(SimpleNamespace(__array_interface__=values.__array_interface__, base=allocation))
+
+
+def _release(device, address, nbytes):
     library().remove_block(address)
     library().charge(device, -nbytes)
 
@@ -161,9 +174,8 @@ class ndarray(np.lib.mixins.NDArrayOperatorsMixin):  # noqa: N801 - CuPy's name
     def __init__(self, values, device=None):
         if sys.modules.get("cupy") is None:
             raise ModuleNotFoundError("CuPy is hidden, but a cached reference to it was used", name="cupy")
-        self._values = values
         self._device = device_index(device)
-        _charge(_owner(values), self._device)
+        self._values = _charged(values, self._device)
 
     device = property(lambda self: cuda.Device(self._device))
     flags = property(lambda self: SimpleNamespace(c_contiguous=self._values.flags.c_contiguous))
