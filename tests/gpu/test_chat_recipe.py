@@ -5,7 +5,7 @@ import re
 import pytest
 from support import jobs, recipes
 
-pytestmark = [pytest.mark.slow, pytest.mark.gpus(2), pytest.mark.standin]
+pytestmark = [pytest.mark.slow, pytest.mark.gpus(2), pytest.mark.standin, pytest.mark.not_in_ci]
 
 PORTABLE_KERNELS = """
 import sys, types

@@ -66,6 +66,7 @@ def test_a_digest_on_the_gpu_shows_changed_and_swapped_values(dtype):
 
 @pytest.mark.slow
 @pytest.mark.gpus(2)
+@pytest.mark.not_in_ci
 def test_the_language_example_trains_split_over_two_gpus(tmp_path, monkeypatch):
     words = [*instruction_example.prepare(tmp_path), "parallel.stages=2", f"--run-dir={tmp_path / 'run'}"]
     monkeypatch.setattr(sys, "argv", ["language.py", *words])
@@ -82,6 +83,7 @@ def test_the_language_example_trains_split_over_two_gpus(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.standin
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.not_in_ci
 def test_the_language_example_reaches_the_unsplit_loss_with_four_bits_on_two_ranks(tmp_path):
     words = [
         str(instruction_example.SCRIPT),
