@@ -19,7 +19,7 @@ from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.models.activations import step_memory
-from hpc_fl.training.batching.batches import LocalSteps, plan_batches
+from hpc_fl.training.batching.batches import BatchPlan, LocalSteps, plan_batches
 from hpc_fl.training.batching.upload import upload
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import (
@@ -145,6 +145,10 @@ class VmapExecutor:
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
         has_dropout = plan.rows.size and self._steps.draws(store.x, plan.rows.shape[2])
         keys = self._seed(ids, round_) if has_dropout else None
+        if self._labels_all_count:
+            steps = upload(torch.from_numpy(np.maximum(plan.steps, 1, dtype=np.float32)), device)
+        else:
+            steps = self._labelled_steps(store, starts, plan).clamp(min=1)
 
         # Each width costs a trace, so only the first few group sizes get one of their own.
         if len(self._exact) < EXACT_WIDTHS:
@@ -174,10 +178,20 @@ class VmapExecutor:
             losses.add_up()
 
         # Each party's mean loss over its steps, without the padding rows.
-        steps = upload(torch.from_numpy(np.maximum(plan.steps, 1, dtype=np.float32)), device)
         loss = torch.div(losses.sums if parties == width else losses.sums[:parties], steps)
         samples = counts if self._labels_all_count else samples_of(store, self._work.loss, ids)
         return Trained(tuple(ids), group.update(parties), loss, samples, plan.steps)
+
+    def _labelled_steps(self, store: PartyStore, starts: NDArray[np.int64], plan: BatchPlan) -> Tensor:
+        """Return each party's number (B,) of steps with a label that is not ignored."""
+        has_label = torch.zeros(plan.sizes.shape, dtype=torch.bool, device=store.y.device)  # (S, B)
+        for party, start in enumerate(starts):
+            if steps := int(plan.steps[party]):
+                rows = plan.rows[:steps, party]  # (steps, b), whose padding repeats a sample of the batch
+                shares = self._work.loss.shares(store.y[start : start + rows.max() + 1])
+                assert shares is not None
+                has_label[:steps, party] = shares[upload(torch.from_numpy(rows.copy()), shares.device)].any(1)
+        return has_label.sum(0)
 
     def _seed(self, ids: list[int], round_: int) -> Words:
         """Return the loop's seed for each party, and seed torch for hooks and for dropout in evaluation."""

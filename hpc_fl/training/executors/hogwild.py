@@ -20,7 +20,7 @@ from hpc_fl.errors import ModelError
 from hpc_fl.training.batching.feed import StepBatch, TensorFeed
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import StepHook, Trained
-from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.executors.loop import LoopExecutor, lacks_labels, mean_over_steps
 from hpc_fl.training.objectives.losses import batch_loss
 from hpc_fl.training.objectives.objective import OwnLoss, loss_weight, mean_loss
 from hpc_fl.training.seeding import Stream
@@ -43,10 +43,11 @@ class HogwildExecutor(LoopExecutor):
         self._enter(party_id, received)
         self._addresses = [parameter.data_ptr() for parameter in model.parameters]
 
-        steps = range(int(plan.steps[0]))
         batch_of = feed.steps(party_id, plan)
         lock = Lock()
-        pending = ((batch_of(step), work.optimizer.learning_rate(round_, step)) for step in steps)
+        pending = (
+            (batch_of(step), work.optimizer.learning_rate(round_, step)) for step in range(plan.steps[0])
+        )
 
         # A hook takes rows (1, shared) of the parameters that the parties share.
         ids = (party_id,)
@@ -63,10 +64,10 @@ class HogwildExecutor(LoopExecutor):
                 return next(pending, None)
 
         def take_steps(_: int) -> Tensor:
-            """Take steps on one thread until no batch is left, and return the sum (1,) of their losses."""
+            """Take steps on one thread until no batch is left. Return their summed loss and their number."""
             if stream is not None:  # A new thread starts on the default stream of GPU 0.
                 torch.cuda.set_stream(stream)
-            total = torch.zeros(1, dtype=torch.float64, device=model.device)
+            total = torch.zeros(2, dtype=torch.float64, device=model.device)
             for batch, rate in iter(next_step, None):
                 self._publish()
                 if (loss := self._checked_loss(batch)) is None:
@@ -83,7 +84,8 @@ class HogwildExecutor(LoopExecutor):
                 self._add(gradients, rate)
                 if hook is not None:
                     hook.project(ids, params, start)
-                total += loss.detach()
+                total[:1] += loss.detach()
+                total[1] += 1 - lacks_labels(work.loss, batch)
             return total
 
         total = _sum_over_threads(take_steps)
@@ -95,7 +97,7 @@ class HogwildExecutor(LoopExecutor):
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)
-        loss = (total / max(1, int(plan.steps[0]))).float()
+        loss = mean_over_steps(total[:1], total[1]).float()
         if not valid:
             loss.fill_(torch.nan)
         samples = self._weight(feed.store, party_id)

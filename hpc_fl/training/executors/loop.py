@@ -27,7 +27,7 @@ from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.training.batching.batches import BatchPlan
-from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
+from hpc_fl.training.batching.feed import BatchFeed, StepBatch, TensorFeed
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import (
     LocalBuffers,
@@ -39,7 +39,7 @@ from hpc_fl.training.executor import (
     samples_of,
 )
 from hpc_fl.training.executors.svrg import VarianceReduced
-from hpc_fl.training.objectives.losses import batch_loss, batch_weight
+from hpc_fl.training.objectives.losses import Loss, batch_loss, batch_weight
 from hpc_fl.training.objectives.objective import backward_batches, naming_failures, party_name, reads_batches
 from hpc_fl.training.optimizer_state import extract_optimizer_state, move_optimizer_state
 from hpc_fl.training.seeding import Stream
@@ -152,11 +152,11 @@ class LoopExecutor:
 
         update = stepper.update()
         if model.share.ranks > 1:  # All ranks that hold a party's layers must agree on its exclusion.
-            invalid = ~_is_finite(update) | (not valid)
+            invalid = ~is_finite_vector(update) | (not valid)
             valid = model.share.together(invalid.float()).item() == 0
         if not valid:
             loss_sum.fill_(nan)
-        loss = (loss_sum / max(1, len(steps))).reshape(1)
+        loss = mean_over_steps(loss_sum, len(steps) - stepper.unlabelled_steps).reshape(1)
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
 
@@ -181,6 +181,7 @@ class LoopExecutor:
             batch = batch_of(step)
             loss = backward(*batch)
             stepper.step(loss, partial(backward, *batch))
+            stepper.unlabelled_steps += lacks_labels(self._work.loss, batch)
             return loss
 
         return take
@@ -196,7 +197,26 @@ class LoopExecutor:
         return OnDemandSamples(self._store, self._work.loss, self._work.steps.batch_size)
 
 
-def _is_finite(values: Tensor) -> Tensor:
+def lacks_labels(loss: Loss, samples: StepBatch) -> Tensor | int:
+    """Return 1 if all labels of a step are ignored, and otherwise 0. It does not wait for a GPU."""
+    parts = [samples[1]] if len(samples) == 2 else [batch.targets for batch in samples[0]]
+    lacks: Tensor | int = 1
+    for targets in parts:
+        shares = None if targets is None else loss.shares(targets)
+        if shares is None:
+            return 0
+        lacks = lacks * ~shares.any()
+    return lacks
+
+
+def mean_over_steps(loss_sum: Tensor, steps: Tensor | int) -> Tensor:
+    """Return the mean loss of the ``steps`` that had a label, or 0 if none had."""
+    if isinstance(steps, Tensor):
+        return loss_sum / steps.to(loss_sum.device).clamp(min=1)
+    return loss_sum / max(1, steps)
+
+
+def is_finite_vector(values: Tensor) -> Tensor:
     """Return whether all values are finite. Testing only the extremes needs no temporary of their size."""
     extremes = [extreme.to(values.device) for part in parts_of(values) for extreme in torch.aminmax(part)]
     return torch.stack(extremes).isfinite().all()
@@ -231,7 +251,8 @@ class LocalStepper:
     """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass.
 
     ``optimizer_state`` is the party's state from earlier steps, and is emptied as it is loaded. ``taken``
-    counts the party's steps in this round, for the learning-rate schedule.
+    counts the party's steps in this round, for the learning-rate schedule. ``unlabelled_steps`` counts those
+    whose labels were all ignored.
     """
 
     model: FlatModel
@@ -243,6 +264,7 @@ class LocalStepper:
     optimizer_state: dict[str, Tensor]
     taken: int
     await_backup: Callable[[], object] | None = None
+    unlabelled_steps: Tensor | int = 0
 
     @torch.no_grad()
     def __post_init__(self) -> None:

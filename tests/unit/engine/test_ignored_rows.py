@@ -163,3 +163,15 @@ def test_labels_of_the_user_are_kept_in_memory_only_if_they_divide_as_the_target
     hpc_fl.from_torch(Letters(True), Letters(True), labels="targets", on_demand=False)
     with pytest.raises(DataError, match="labels differs from them"):
         hpc_fl.from_torch(Letters(True), Letters(True), labels=torch.arange(len(X)) % 3, on_demand=False)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("form", "executor"),
+    [("arrays", "loop"), ("arrays", "vmap"), ("arrays", "hogwild"), ("on demand", "loop")],
+)
+def test_a_batch_without_a_label_is_no_part_of_the_training_loss(form, executor, tmp_path):
+    settings = ["parties=2", "partition=shuffle", f"training.executor={executor}", "training.batch_size=1"]
+    train(FORMS[form](Y.masked_fill(IS_IGNORED, -100)), tmp_path, *settings, "training.optimizer.lr=1e-9")
+    expected = nn.functional.cross_entropy(linear()(X[~IS_IGNORED]), Y[~IS_IGNORED]).item()
+    assert json.loads((tmp_path / "metrics.jsonl").read_text())["train_loss"] == pytest.approx(expected, 1e-5)
