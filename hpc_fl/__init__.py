@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from hpc_fl.models.int8 import load_weights
     from hpc_fl.training.evaluation.function import EvaluationBatches, EvaluationContext
     from hpc_fl.training.executors.function import Batches, LocalContext
+    from hpc_fl.training.server_function import ServerContext
 
 __version__: Final = "0.12.0"
 
@@ -71,6 +72,7 @@ _NAMES: Final = {
     "engine.session": ("Result", "train"),
     "training.evaluation.function": ("EvaluationBatches", "EvaluationContext"),
     "training.executors.function": ("Batches", "LocalContext"),
+    "training.server_function": ("ServerContext",),
 }
 """The public names, by the module that defines them."""
 
@@ -91,6 +93,7 @@ __all__ = [
     "LocalParty",
     "Outcome",
     "Result",
+    "ServerContext",
     "__version__",
     "ddp",
     "from_arrays",

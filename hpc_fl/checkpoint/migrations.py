@@ -361,9 +361,17 @@ class From15(Migration):
         _add_missing(tree, limit_lr=False)
 
 
+class From16(Migration):
+    """Upgrade from format 16, which had no server function."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("training"), server=None)
+
+
 STEPS: Final[tuple[type[Migration], ...]] = (
     From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11, From12, From13, From14,
-    From15,
+    From15, From16,
 )  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -31,6 +31,12 @@ FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
 """The writer of each export format."""
 TIED: Final = "tied"
 """The key, in a best round's metadata, of the second result of :func:`without_tied`."""
+SHARES_NOTHING: Final = "shares nothing"
+"""In the metadata: the run has no global model, and the model's file has what every party started from."""
+PARTY_STATES: Final = "party states"
+"""In the metadata: the number of parties, if their ``context.state`` belongs to their models."""
+FUNCTION_STATE: Final = "function"
+"""The component of a party's state that holds its ``context.state``."""
 
 
 def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetensors") -> Path:
@@ -111,8 +117,18 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
 
     Raises:
         CheckpointError: If the checkpoint was altered.
-        ConfigError: If a later release wrote it.
+        ConfigError: If a later release wrote it, or its run has shared nothing.
     """
+    with _reading(folder):
+        if read_manifest(folder).meta.get(SHARES_NOTHING):
+            raise ConfigError(
+                f"{folder.name} has no global model, because training.personal covers every parameter. "
+                "Export a party's model with hpc-fl export RUN_DIR --party NAME."
+            )
+    return _read_model_file(folder, lazy=lazy)
+
+
+def _read_model_file(folder: Path, *, lazy: bool) -> dict[str, Tensor] | None:
     with _reading(folder):
         manifest = read_manifest(folder)
         if (record := manifest.files.get(MODEL)) is None:
@@ -208,10 +224,18 @@ def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Ten
         return state if lazy else materialize_all(state)
 
 
-def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
-    """Do the work of :func:`read_party`, and return lazy tensors."""
-    manifest = read_manifest(folder)
-    meta = manifest.meta
+def read_party_state(folder: Path, party: str) -> dict[str, Tensor] | None:
+    """Read a party's packed ``context.state``, or return None if that is no part of its model."""
+    with _reading(folder):
+        meta = read_manifest(folder).meta
+        if not meta.get(PARTY_STATES):
+            return None
+        party_id = _party_id(meta, party)
+        state = read_folder(folder, [party_id], lazy=True).parties.get(party_id, {})
+        return materialize_all(substate(state, FUNCTION_STATE))
+
+
+def _party_id(meta: Mapping[str, Any], party: str) -> int:
     names: list[str] = meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
     if party.isdigit():
@@ -221,14 +245,21 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
             known[party] = int(party)
     if party not in known:
         raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
-    party_id = known[party]
+    if meta.get(PARTY_STATES) and known[party] >= meta[PARTY_STATES]:
+        raise CheckpointError(f"--party: got {party!r}, but the run has {meta[PARTY_STATES]} parties, from 0")
+    return known[party]
 
+
+def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
+    """Do the work of :func:`read_party`, and return lazy tensors."""
+    manifest = read_manifest(folder)
+    party_id = _party_id(manifest.meta, party)
     snapshot = read_folder(folder, [party_id], lazy=True)
     # A best round lists no party unless some have a model of their own.
     lists_parties = manifest.parties or manifest.stateless or manifest.empty
     if lists_parties and not snapshot.hosted:
         raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
-    state = read_model(folder, lazy=True)
+    state = _read_model_file(folder, lazy=True)
     if state is not None and (member := substate(state, f"members.{party_id}")):
         return member  # of an ensemble
     party_state = snapshot.parties.get(party_id, {})
@@ -246,7 +277,7 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
                 )
             vectors = [party_state[part] for part in parts if part in party_state]
             personal = _unflatten(vectors, snapshot.meta["layout"], state) | personal
-    if state is None or not personal:
+    if state is None or not (personal or manifest.meta.get(PARTY_STATES)):
         raise CheckpointError(
             f"party {party} has no model of its own in {folder.name}: omit --party to export the global model"
         )

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
+from zipfile import ZipFile
 
 import typer
 
 from hpc_fl.cli.app import Folder, app
 from hpc_fl.cli.help import examples
-from hpc_fl.core.outputs import FileSet, is_stream, replace_durably
+from hpc_fl.core.outputs import FileSet, is_stream, replace_durably, replacing
 from hpc_fl.core.own_files import require_output, require_own
 from hpc_fl.errors import ConfigError
 
@@ -28,6 +30,8 @@ FORMAT = (
 )
 OUTPUT = "Output file or folder (default: RUN_DIR/round-N.FORMAT, or ./RUN-round-N.FORMAT if read-only)."
 _FORMATS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt", ".csv": "csv"}
+_STATE_MARK = b"a party's state, from hpc-fl export"
+"""The zip comment by which a later export knows that it may replace the file."""
 
 
 @app.command(epilog=examples("export runs/my-run --round best -o model.pt"))
@@ -53,6 +57,7 @@ def export(
         lacks_frozen_weights,
         open_checkpoint,
         read_party,
+        read_party_state,
         write_model,
     )
     from hpc_fl.checkpoint.pretrained import read_pretrained
@@ -63,11 +68,15 @@ def export(
     lazy = kind != "csv"  # Large tensors stay on disk until they are written.
     _check_format(kind, small=small)
 
+    party_state: dict[str, Tensor] | None = None
+
     def read(checkpoint: Path) -> tuple[bool, PretrainedFolder | None, dict[str, Tensor]]:
+        nonlocal party_state
         is_partial = lacks_frozen_weights(checkpoint)
         pretrained = read_pretrained(checkpoint) if kind == "pretrained" else None
         if party is None:
             return is_partial, pretrained, _global_state(run, checkpoint, lazy=lazy)
+        party_state = read_party_state(checkpoint, party)
         return is_partial, pretrained, read_party(checkpoint, party, lazy=lazy)
 
     checkpoint, (is_partial, pretrained, state) = open_checkpoint(run_dir, round_, read)
@@ -89,11 +98,14 @@ def export(
             preprocessing_file = output.with_name(f"{output.stem}-preparation.json")
             require_own(preprocessing_file, _is_preprocessing, "or choose another --output")
 
+    state_file = _state_file(output) if party_state is not None else None
+
     if small:
         state = quantize_lazily(state)
 
     if pretrained is not None:
         typer.echo(_export_pretrained(pretrained, state, output, of_party=party is not None))
+        _write_party_state(party_state, state_file)
         return
     with _with_preprocessing(output, preprocessing_file, run) as file:
         if kind == "csv":
@@ -103,6 +115,7 @@ def export(
         else:
             write_model(state, file, kind)
     typer.echo(output)
+    _write_party_state(party_state, state_file)
 
     if is_partial:
         typer.echo(
@@ -162,6 +175,39 @@ def _global_state(run: RunDir, checkpoint: Path, *, lazy: bool) -> dict[str, Ten
     if state == {}:
         raise ConfigError(f"{run.path}: no site has the whole model; use --party NAME for this site's layers")
     return _rebuild_state_dict(run, checkpoint) if state is None else state
+
+
+def _state_file(output: Path) -> Path | None:
+    """Return the file for a party's ``context.state`` beside its model, or None if that goes to a stream."""
+    if is_stream(output):
+        typer.echo("note: the party's context.state is exported only beside a file", err=True)
+        return None
+    file = output.with_name(f"{output.stem}-state.pt")
+    require_own(
+        file, lambda content: ZipFile(BytesIO(content)).comment == _STATE_MARK, "or choose another --output"
+    )
+    return file
+
+
+def _write_party_state(packed: dict[str, Tensor] | None, file: Path | None) -> None:
+    """Write the dictionary for ``torch.load``, which by default accepts a tensor but no NumPy array."""
+    import numpy as np
+    import torch
+    from torch.utils._pytree import tree_map_only
+
+    from hpc_fl.training.function_state import unpack_state
+
+    if packed is None or file is None:
+        return
+    state = tree_map_only(np.ndarray, torch.from_numpy, unpack_state(packed, [torch.device("cpu")], {}))
+    try:
+        with replacing(file) as draft:
+            torch.save(state, draft)
+            with ZipFile(draft, "a") as archive:
+                archive.comment = _STATE_MARK
+    except (OSError, RuntimeError) as error:
+        raise ConfigError(f"--output: {file} cannot be written ({error}); choose another") from error
+    typer.echo(file)
 
 
 def _is_preprocessing(content: bytes) -> object:

@@ -99,6 +99,7 @@ _ON_TIME: Final = (
     | o.MAJORITY_RULES
     | o.OWN_ELEMENTS
     | {"strategy=custom", "cohort=clustered", "training.solver=cocoa", o.NOISE, o.SECURE}
+    | {o.SERVER_FUNCTION}
 )
 """For modes in which every update that counts was computed from the current global model."""
 

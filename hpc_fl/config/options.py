@@ -94,6 +94,8 @@ CONCURRENT_EXECUTORS: Final = choices("training.executor", "vmap hogwild")
 PRUNING: Final = choices("training.prune", "magnitude structured lottery")
 MODEL_PARALLELISM: Final = keys("parallel", "stages party_ranks")
 LOCAL_FUNCTION: Final = "training.local"
+SERVER_FUNCTION: Final = "training.server"
+"""Whatever declares this option also takes the ``context.weight`` of a local function, which has no key."""
 REPEATED_SAMPLES: Final = choices("partition", "sample features") | {"data.augment"}
 
 # Cohorts and timing.

@@ -47,7 +47,7 @@ _SHARED: Final = (
         "training", "epochs steps steps_by speeds stragglers batch_size drop_last keep_optimizer clip_norm"
     )
     | keys("training", "loss executor dtype buffers personal accumulate autocast balance_classes local")
-    | keys("training", "batches ignore_label reset_attributes")
+    | keys("training", "server batches ignore_label reset_attributes")
     | keys("training", "optimizer.name optimizer.lr optimizer_rest.name optimizer_rest.lr optimizer_groups")
     | keys("training", "schedule.name schedule.per prune.name prune.keep prune.rounds solver.name solver.l2")
     | keys("parallel", "stages party_ranks devices shards microbatches schedule checkpointing balance cuts")

@@ -411,6 +411,11 @@ class Training(Section):
 
     ``python`` is set when you pass it to ``train``.
     """
+    server: Literal["python"] | FunctionName | None = None
+    """Your function that gets the messages of ``training.local`` after each round, and answers them.
+
+    ``python`` is set when you pass it to ``train``.
+    """
     batches: Literal["loader", "converted"] | None = None
     """The form of the batches that your training and evaluation functions get: ``loader`` is a DataLoader's,
     and ``converted`` the built-in loop's. Null means ``converted`` with floats in the model's dtype, and is

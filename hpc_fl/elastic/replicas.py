@@ -30,12 +30,12 @@ from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm.control import allgather_integers, allgather_json, broadcast_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import COMMITS, SHARED_STATE
+from hpc_fl.comm.tensor_messages import TensorMessage, exchange_tensors
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION, Ledger
 from hpc_fl.elastic.commit import Choice, Commit, Content, Part, buddies, choose
 from hpc_fl.elastic.membership.base import Generation
-from hpc_fl.elastic.tensor_messages import TensorMessage, exchange_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.scores import ROUND_COSTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config.modes import Mode
-from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION, Ledger
+from hpc_fl.core.telemetry.ledger import MESSAGES, RECOVERY, REPLICATION, Ledger
 from hpc_fl.core.telemetry.spans import PHASES, Spans
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.exchange import ExchangeResult
@@ -308,6 +308,9 @@ def _format_share(times: float) -> str:
 def make_records(context: RunContext) -> RoundRecords:
     """Build the records of a run from its objects on this rank."""
     is_cross_entropy = context.work.loss is LOSSES["cross_entropy"]
+    further_kinds: tuple[str, ...] = (REPLICATION, RECOVERY) if context.config.elastic.enabled else ()
+    if context.server is not None:
+        further_kinds += (MESSAGES,)
     return RoundRecords(
         context.world,
         context.ledger,
@@ -316,7 +319,7 @@ def make_records(context: RunContext) -> RoundRecords:
         peers=context.transport.size,
         servers=context.config.comm.servers,
         tokens_per_byte=context.parties.tokens_per_byte if is_cross_entropy else None,
-        further_kinds=(REPLICATION, RECOVERY) if context.config.elastic.enabled else (),
+        further_kinds=further_kinds,
         simulate=partial(_simulated_bytes, context) if _simulates_collective(context) else None,
     )
 
@@ -334,10 +337,11 @@ def _simulated_bytes(context: RunContext, mixed: ExchangeResult) -> int:
     A codec that encodes only the ranks' sums is idle on one rank, so such a run counts as dense.
     """
     others = context.config.parties - 1
-    if context.config.exchange.carrier == "allgather":
-        return others * mixed.payload_bytes
+    messages = context.buffers.mail.simulated_bytes
+    if context.config.exchange.carrier == "allgather" or context.shares_nothing:
+        return messages + others * mixed.payload_bytes
     update_bytes = mixed.plain_bytes // mixed.parties if mixed.plain_bytes else 4 * context.model.n
-    return 2 * others * update_bytes  # A ring allreduce among N ranks sends 2 (N - 1) buffers.
+    return messages + 2 * others * update_bytes  # A ring allreduce among N ranks sends 2 (N - 1) buffers.
 
 
 def peak_megabytes(transport: Transport) -> float:

@@ -65,6 +65,7 @@ class ExchangeResult:
             so and can follow the round's number. Otherwise an empty string.
         superseded: The parties of the cohort whose updates are not in that kept result.
         noise_only: Whether no party contributed and the buffers hold only the noise that hides this.
+        is_weightless: Whether parties have trained and counted, but have all given themselves the weight 0.
         deliveries: For each counted party of this rank, what was applied of the tracked buffers.
     """
 
@@ -83,6 +84,7 @@ class ExchangeResult:
     replayed: str = ""
     superseded: tuple[int, ...] = ()
     noise_only: bool = False
+    is_weightless: bool = False
     deliveries: Mapping[int, Delivery] = field(default_factory=dict)
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import batched
+from math import isfinite
 from typing import Final, Protocol, TypeAlias
 
 import numpy as np
@@ -12,16 +13,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import MultiDeviceTensor, place_like
 from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.transfers import download_together, move_together
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import LocalSteps
+from hpc_fl.training.mail import Mail
 from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.party_attributes import PartyAttributes
@@ -111,6 +115,8 @@ class Trained:
         steps: The number of local steps (B,) that each party took.
         gradients: By party, its full gradient (trainable,) at the received values, if the strategy needs it.
         behind: By party that started from a stale model, the global model's change (trainable,) since then.
+        weight: The weight that a local function has given its one party, if any.
+        fault: Why that party's loss is NaN, if the model does not tell.
     """
 
     party_ids: tuple[int, ...]
@@ -120,6 +126,8 @@ class Trained:
     steps: NDArray[np.int64]
     gradients: Mapping[int, Tensor] = field(default_factory=dict)
     behind: Mapping[int, Tensor] = field(default_factory=dict)
+    weight: float | None = None
+    fault: str | None = None
 
     def of(self, chosen: Sequence[bool]) -> Trained:
         """Return the results of only those parties for which the mask ``chosen`` is true."""
@@ -138,16 +146,29 @@ class LocalBuffers:
 
     A party that has never trained has the model's initial values. Nothing is stored if the whole model is
     shared.
+
+    Args:
+        model: The model.
+        ledger: Counts the bytes of :meth:`enter_mean`.
+        shares_nothing: Whether the run has no global model, so that the parties' states have no mean.
     """
 
-    def __init__(self, model: FlatModel) -> None:
+    def __init__(
+        self, model: FlatModel, ledger: Ledger | None = None, *, shares_nothing: bool = False
+    ) -> None:
         self._model = model
+        self._ledger = ledger or Ledger()
+        self.shares_nothing = shares_nothing
+        self._mean: Tensor | None = None
+        self._keeps_mean = False
         self._initial = model.local_state()
         self._kept: PartyStates = {}
         self.attributes = PartyAttributes(model)
         """What each party's steps have set in the module's Python attributes."""
         self.function_state: PartyStates = {}
         """Under ``training.local``, each party's packed ``context.state``."""
+        self.mail = Mail(tuple(dict.fromkeys([model.input_device, *model.devices])))
+        """Under ``training.local``, the messages to and from the server."""
         self.function_metrics: dict[int, dict[str, float]] = {}
         """Under ``training.local``, the metrics of each party that has trained since the last record."""
         self.function_rounding = Rounding()
@@ -171,20 +192,39 @@ class LocalBuffers:
         before = self._kept.get(party_id, self._initial)
         after = self._model.local_state()
         self._kept[party_id] = after
-        valid = [
-            (tensor.isfinite().all() | ~before[name].isfinite().all()).to(self._model.device)
-            for name, tensor in after.items()
-            if tensor.is_floating_point()
-        ]
-        return not valid or bool(torch.stack(valid).all())
+        floats = {name: tensor for name, tensor in after.items() if tensor.is_floating_point()}
+        sums = [tensor.sum(dtype=torch.float32).to(self._model.device) for tensor in floats.values()]
+        if not sums or isfinite(torch.stack(sums).sum()):  # A finite sum proves finite terms.
+            return True
+        return all(
+            tensor.isfinite().all() or not before[name].isfinite().all() for name, tensor in floats.items()
+        )
+
+    def enter_initial(self) -> None:
+        """Load the local state of a party that has never trained."""
+        self._load_flat(None)
 
     def enter_mean(self, transport: Transport) -> None:
         """Load the mean local state of all parties that have trained, with integers rounded.
 
-        Every rank must call it.
+        A run that shares nothing loads the initial state. Every rank must call it.
         """
         if not self._initial:
             return
+        mean = self._mean
+        if mean is None and not self.shares_nothing:
+            mean = self._combine(transport)
+        if self._keeps_mean:
+            self._mean = mean
+        self._load_flat(mean)
+
+    def keep_mean(self, *, keeps: bool) -> None:
+        """Say whether no party trains from now on, so that evaluations and checkpoints can share one mean."""
+        self._keeps_mean = keeps
+        self._mean = None
+
+    def _combine(self, transport: Transport) -> Tensor | None:
+        """Return the mean row of all ranks' parties, or None if none has trained (collective)."""
         # The sum of the parties' states, followed by their number.
         total = torch.zeros(self._length + 1, dtype=torch.float64)
         for row in self._rows_on_host(self._kept.values()):
@@ -194,9 +234,11 @@ class LocalBuffers:
             declare(transport, TRAINED_PARTIES).allreduce(total[-1:])
             if total[-1] > 0:  # No party trains a student, for example, so there is nothing to send.
                 declare(transport, LOCAL_STATE).allreduce(total[:-1])
+            elements = len(total) if total[-1] > 0 else 1
+            self._ledger.add("measuring", dense_bytes(elements, transport.size, total.itemsize))
         else:
             self.secure_sum(total, list(self._kept))
-        self._load_flat(total[:-1] / total[-1] if total[-1] > 0 else None)
+        return total[:-1] / total[-1] if total[-1] > 0 else None
 
     @property
     def _length(self) -> int:

@@ -1,77 +1,167 @@
-"""The conversion of a local function's state to named tensors, which checkpoints and commits can hold."""
+"""Converts the state and the messages of the user's functions to named tensors, and back.
+
+A *packed* dictionary has its tensors in host memory, and its other values in one more tensor of JSON. That is
+what checkpoints and commits hold, and what ranks send.
+"""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
+from math import isfinite
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.checkpoint.files import DTYPES
 from hpc_fl.core.state import State
 from hpc_fl.errors import ModelError
 
 _STRUCTURE: Final = "structure"
 _CONTAINERS: Final[Mapping[str, Any]] = {"dict": dict, "list": list, "tuple": tuple}
 
+Lent = MutableMapping[int, Tensor]
+"""By their ids, the packed tensors that a function has been given without a copy."""
 
-def pack_state(state: Mapping[Any, Any], devices: Sequence[torch.device]) -> dict[str, Tensor]:
+
+def pack_state(
+    state: Mapping[Any, Any],
+    devices: Sequence[torch.device],
+    name: str = "training.local: context.state",
+    lent: Lent | None = None,
+) -> dict[str, Tensor]:
     """Return host copies of the tensors in a nested state, and its other values as one tensor of JSON.
 
-    A tensor on one of a split model's later ``devices`` is described with that device's position.
+    Args:
+        state: The dictionary.
+        devices: The model's devices. A tensor on a later one is described with that device's position.
+        name: How an error names the dictionary.
+        lent: Tensors that are taken back without a copy, and are then removed from here.
 
     Raises:
-        ModelError: If the state holds an object that could only be pickled.
+        ModelError: If the state is no dictionary, or holds an object that could only be pickled.
     """
     tensors: dict[str, Tensor] = {}
 
+    def refusal(value: object) -> ModelError:
+        of_dtype = f" of {value.dtype}" if isinstance(value, Tensor | np.ndarray) else ""
+        return ModelError(
+            f"{name} holds a {type(value).__name__}{of_dtype}. Store tensors, NumPy arrays of real numbers, "
+            "numbers and strings, also in lists and dictionaries, such as the state_dict() of an optimiser."
+        )
+
+    def stored(tensor: Tensor, *, copy: bool) -> str:
+        if tensor.dtype not in DTYPES:
+            raise refusal(tensor)
+        number = str(len(tensors))
+        tensors[number] = tensor.detach().to("cpu", copy=copy).contiguous()
+        return number
+
+    def describe_tensor(tensor: Tensor) -> list[Any]:
+        if tensor.is_sparse:  # such as SGD's momentum of a sparse embedding
+            coalesced = tensor.detach().coalesce()  # Each step appends its rows to the momentum.
+            parts = coalesced.indices(), coalesced.values(), list(tensor.shape)
+            return ["sparse", list(map(describe, parts))]
+        number = stored(tensor, copy=lent is None or lent.pop(id(tensor), None) is not tensor)
+        if tensor.is_cpu:
+            return ["host", number]
+        is_later = tensor.device in devices[1:]
+        return [f"device {devices.index(tensor.device)}" if is_later else "device", number]
+
     def describe(value: Any) -> Any:
         """Return a plain value as it is, and anything else as [kind, content]. Tensors go to ``tensors``."""
-        if isinstance(value, Tensor) and value.is_sparse:  # such as SGD's momentum of a sparse embedding
-            coalesced = value.detach().coalesce()  # Each step appends its rows to the momentum.
-            parts = coalesced.indices(), coalesced.values(), list(value.shape)
-            return ["sparse", list(map(describe, parts))]
-        if isinstance(value, Tensor):
-            name = str(len(tensors))
-            tensors[name] = value.detach().to("cpu", copy=True).contiguous()
-            if value.is_cpu:
-                return ["host", name]
-            is_later = value.device in devices[1:]
-            return [f"device {devices.index(value.device)}" if is_later else "device", name]
-        if isinstance(value, Mapping):
-            return ["dict", list(map(describe, value.items()))]
-        if isinstance(value, list | tuple):
-            return ["list" if isinstance(value, list) else "tuple", list(map(describe, value))]
         value = value.item() if isinstance(value, np.generic) else value
         if value is None or isinstance(value, int | float | str):
             return value
-        raise ModelError(
-            f"training.local: context.state holds a {type(value).__name__}. Store tensors, numbers and "
-            "strings, also in lists and dictionaries, such as the state_dict() of an optimiser."
-        )
+        if isinstance(value, Tensor):
+            return describe_tensor(value)
+        if isinstance(value, list | tuple):
+            return ["list" if isinstance(value, list) else "tuple", list(map(describe, value))]
+        if isinstance(value, Mapping):
+            return ["dict", list(map(describe, value.items()))]
+        if type(value) is np.ndarray and value.dtype.kind in "biuf" and value.itemsize <= 8:
+            native = value.astype(value.dtype.newbyteorder("="), order="C")
+            return ["array", stored(torch.from_numpy(native), copy=False)]
+        raise refusal(value)
 
-    text = bytearray(json.dumps(describe(state)).encode())
-    return tensors | {_STRUCTURE: torch.frombuffer(text, dtype=torch.uint8)}
+    if not isinstance(state, Mapping):
+        raise ModelError(f"{name} is a {type(state).__name__}. Assign a dictionary, such as {{'x': value}}.")
+    return _with_structure(tensors, describe(state))
 
 
-def unpack_state(tensors: State, devices: Sequence[torch.device]) -> dict[Any, Any]:
-    """Return a new copy of a packed state. A GPU's tensors go to its position in ``devices``, or the last."""
+def unpack_state(tensors: State, devices: Sequence[torch.device], lent: Lent | None = None) -> dict[Any, Any]:
+    """Return a new copy of a packed state. A GPU's tensors go to its position in ``devices``, or the last.
+
+    With ``lent``, the caller gives up ``tensors``. Those of the host are then noted there, and not copied.
+    """
 
     def build(described: Any) -> Any:
         if not isinstance(described, list):
             return described
         kind, content = described
+        if kind in _CONTAINERS:
+            return _CONTAINERS[kind](map(build, content))
         if kind == "sparse":
             indices, values, shape = map(build, content)
             return torch.sparse_coo_tensor(indices, values, shape, check_invariants=False)
-        if kind in _CONTAINERS:
-            return _CONTAINERS[kind](map(build, content))
-        if kind == "host":
-            return tensors[content].to("cpu", copy=True)
+        if kind in ("host", "array"):
+            tensor = tensors[content].to("cpu", copy=lent is None)
+            if lent is not None:
+                lent[id(tensor)] = tensor
+            return tensor if kind == "host" else tensor.numpy()
         position = int(kind.removeprefix("device") or 0)
         return tensors[content].to(devices[min(position, len(devices) - 1)], copy=True)
 
-    if not tensors:
-        return {}
-    structure = json.loads(tensors[_STRUCTURE].cpu().numpy().tobytes())
-    return dict(build(structure))
+    return dict(build(json.loads(_text_of(tensors)))) if tensors else {}
+
+
+def updated(old: State, new: State, dropped: State | None = None) -> dict[str, Tensor]:
+    """Return packed ``old`` without the keys of ``dropped``, and with ``new``. No tensor is copied."""
+    tensors: dict[str, Tensor] = {}
+
+    def renumbered(described: Any, source: State) -> Any:
+        if not isinstance(described, list):
+            return described
+        kind, content = described
+        if isinstance(content, list):
+            return [kind, [renumbered(part, source) for part in content]]
+        number = str(len(tensors))
+        tensors[number] = source[content]
+        return [kind, number]
+
+    dropped_keys = _items_of(dropped or {})
+    items = {key: (item, old) for key, item in _items_of(old).items() if key not in dropped_keys}
+    items |= {key: (item, new) for key, item in _items_of(new).items()}
+    described = [renumbered(item, source) for item, source in items.values()]
+    return _with_structure(tensors, ["dict", described]) if described else {}
+
+
+def is_finite(packed: State) -> bool:
+    """Return whether a packed dictionary holds neither NaN nor infinity."""
+    not_finite = list[str]()
+    json.loads(_text_of(packed), parse_constant=not_finite.append)
+    for tensor in packed.values():
+        # A finite sum proves finite terms, and takes no temporary of their size.
+        if not (tensor.is_floating_point() and isfinite(tensor.sum().item())) and not tensor.isfinite().all():
+            return False
+    return not not_finite
+
+
+def packed_bytes(packed: State) -> int:
+    """Return the size of a packed dictionary."""
+    return sum(tensor.nbytes for tensor in packed.values())
+
+
+def _with_structure(tensors: dict[str, Tensor], described: object) -> dict[str, Tensor]:
+    text = bytearray(json.dumps(described).encode())
+    return tensors | {_STRUCTURE: torch.frombuffer(text, dtype=torch.uint8)}
+
+
+def _text_of(packed: State) -> bytes:
+    return packed[_STRUCTURE].cpu().numpy().tobytes()
+
+
+def _items_of(packed: State) -> dict[str, Any]:
+    """Return the description ``["tuple", [key, value]]`` of each entry, by the text of its key."""
+    _, items = json.loads(_text_of(packed)) if packed else (None, [])
+    return {repr(item[1][0]): item for item in items}

@@ -28,6 +28,7 @@ class Stream(IntEnum):
     PACE = 11
     BUCKETS = 12
     EVALUATION = 13
+    SERVER = 14
 
 
 def permutations(keys: NDArray[np.uint64], counts: NDArray[np.int64]) -> NDArray[np.int64]:

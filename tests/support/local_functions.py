@@ -30,6 +30,19 @@ regression = by_criterion(lambda out, y: (out - y.reshape(out.shape)).square().m
 tripled = by_criterion(lambda out, _: -3 * out.mean())
 
 
+@torch.no_grad()
+def doubles_the_step(model, _messages, context):
+    for name, parameter in model.named_parameters():
+        parameter.lerp_(context.previous[name], -1)
+
+
+@torch.no_grad()
+def adds_momentum(model, _messages, context):
+    for name, parameter in model.named_parameters():
+        parameter.add_(context.state.get(name, 0), alpha=0.5)
+        context.state[name] = parameter - context.previous[name]
+
+
 class Gan(nn.Module):
     def __init__(self):
         super().__init__()

@@ -15,6 +15,7 @@ from hpc_fl.config.compatibility import (
     evaluation,
     exchange,
     gossip,
+    methods,
     parties,
     privacy,
     strategy,
@@ -68,6 +69,7 @@ _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     gossip.check_gossip_strategy,
     evaluation.check_function,
     batches.check_batches,
+    methods.check_server,
 )
 _READ_PARTIES: Final = (parties.check_cohort_size, training.check_steps, strategy.check_local_optimizer)
 """The value checks that read ``config.parties``."""

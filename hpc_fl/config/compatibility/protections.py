@@ -140,7 +140,8 @@ LOCAL_FUNCTION: Final = Protection(
     | choices("cohort", "clustered power_of_choice") | choices("pace", "asynchronous ssp")
     | keys("training", "stragglers personal autocast") | keys("comm", "servers balance")
     | {"strategy=custom", "cohort.late", "exchange.overlap", "simulate", "stop", "student", "data.online"}
-    | {"evaluate.holdout", "privacy.epsilon", "parallel.stages", o.NOISE, o.SECURE},
+    | {"evaluate.holdout", "privacy.epsilon", "parallel.stages", o.NOISE, o.SECURE}
+    | {o.SERVER_FUNCTION},
     {"training.keep_optimizer": "the function keeps its optimiser's state_dict in context.state"},
 )  # fmt: skip
 """No privacy feature, but it limits the other options in the same way."""

@@ -7,6 +7,8 @@ REPLICATION: Final = "replication"
 """The ledger's kind for the bytes of commits."""
 RECOVERY: Final = "recovery"
 """The ledger's kind for the bytes of a recovery, and of the round that a fault has cut short."""
+MESSAGES: Final = "messages"
+"""The ledger's kind for the messages to and from a server function, and for the weights that it changes."""
 
 
 class Ledger:
@@ -21,8 +23,8 @@ class Ledger:
     ``replication``, and recoveries as ``recovery``.
 
     Scores, ``mixing_share`` and the records are ``control``; a record is charged to the next round. Tuning
-    the communication and averaging gossip's models for an evaluation are ``measuring``. Checkpoint
-    coordination, the names of excluded parties and the averaging of local buffers are not counted.
+    the communication and averaging gossip's models or the personal layers are ``measuring``. Checkpoint
+    coordination and the names of excluded parties are not counted.
     """
 
     __slots__ = ("_lock", "_recent", "total")

@@ -328,7 +328,7 @@ def round_notices(
         first = min(causes, default=result.left_out[0])
         reason = causes.get(first, "its update, or the sum of its rank's, is not finite")
         yield PartyLeftOut(rounds_done, result.left_out, f"in party {first} {reason}")
-    if not result.changes and (cohort or result.refused):
+    if not (result.changes or result.is_weightless) and (cohort or result.refused):
         # Excluded parties have been reported above, and need no further reason.
         why = "" if result.left_out else "no party of its cohort has samples, or none came in time"
         why = result.refused or why

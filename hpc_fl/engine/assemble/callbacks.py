@@ -103,7 +103,9 @@ def make_loop_callbacks(
         returned = rounds.buffers.function_metrics
         rounding = rounds.buffers.function_rounding
         name_of = parties.store.name_of
-        yield FunctionMetrics(returned, parties.sizes, among, rounding, rounds.warnings.append, name_of)
+        yield FunctionMetrics(
+            returned, parties.sizes, among, rounding, rounds.warnings.append, name_of, rounds.buffers.mail
+        )
     if config.data.online is not None:
         yield OnlineData(online, online.resumed, rounds.renew)
     if (limit := config.max_failed_rounds) is not None:

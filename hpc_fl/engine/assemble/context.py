@@ -24,6 +24,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import ROUNDED_DATA, SHARED_ATTRIBUTES, how_to_accept
 from hpc_fl.config.ambiguous import require_clear_settings
+from hpc_fl.config.compatibility.methods import why_no_weight
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.config.training import ScheduleSection
@@ -68,7 +69,12 @@ from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.engine.plan.stable_rate import with_stable_rate
 from hpc_fl.engine.plan.training.ambiguity import require_one_reading
 from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
-from hpc_fl.engine.plan.training.function import evaluation_function, local_function, why_no_epsilon
+from hpc_fl.engine.plan.training.function import (
+    evaluation_function,
+    local_function,
+    server_function,
+    why_no_epsilon,
+)
 from hpc_fl.engine.plan.training.group_memory import with_group_size
 from hpc_fl.engine.trials.attributes import attribute_rules, find_state
 from hpc_fl.engine.trials.module import BuiltModule, takes_float64
@@ -78,12 +84,13 @@ from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.determinism import deterministic_cudnn
-from hpc_fl.training.evaluation.function import EvaluationFunction, IsolatedFunction
+from hpc_fl.training.evaluation.function import EvaluationFunction, IsolatedFunction, PartyAccess
 from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
+from hpc_fl.training.server_function import ServerFunction
 
 _Opened = data.Dataset | data.LocalData
 
@@ -126,6 +133,7 @@ class RunContext:
         checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
         scorer: Scores models with the user's evaluation function, if the run has one.
         own_callbacks: Whether the user has passed callbacks on this rank.
+        server: The user's server function, if the run has one.
     """
 
     config: Config
@@ -159,6 +167,12 @@ class RunContext:
     checkpoint_bytes: tuple[int, int] = (0, 0)
     scorer: FunctionScorer | None = None
     own_callbacks: bool = False
+    server: ServerFunction | None = None
+
+    @property
+    def shares_nothing(self) -> bool:
+        """Whether the user has made every parameter personal, so that the run has no global model."""
+        return self.buffers.shares_nothing
 
     @property
     def has_accuracy(self) -> bool:
@@ -199,6 +213,7 @@ def assemble_run(
     local: LocalFunction | None = None,
     evaluate: EvaluationFunction | None = None,
     loss: LossFunction | None = None,
+    server: ServerFunction | None = None,
     unset: Sequence[str] = (),
     own_schedule: ScheduleSection | None = None,
     callbacks: Sequence[Callback] = (),
@@ -221,6 +236,7 @@ def assemble_run(
         local: The local training function from Python, if any.
         evaluate: The evaluation function from Python, if any.
         loss: The loss function from Python, if any.
+        server: The server function from Python, if any.
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
         own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
         callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
@@ -244,7 +260,13 @@ def assemble_run(
     party = None if party is None else declare(party, SPLIT_MODEL)
     own_model = model is not None or isinstance(asked.model, Custom)
     reader = data_reader(asked, dataset, before)
-    given = _FromPython(model is not None, local_function(asked, local), own_schedule, callbacks)
+    given = _FromPython(
+        model is not None,
+        local_function(asked, local),
+        server_function(asked, server),
+        own_schedule,
+        callbacks,
+    )
     evaluate = evaluation_function(asked, evaluate)
 
     def read(round_: int) -> _Opened:
@@ -320,8 +342,13 @@ def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionS
     config = context.config
     if context.stages is not None:
         evaluate = context.stages.around(evaluate)
+    parties = PartyAccess(
+        context.model, context.buffers, context.parties.store, context.work, config.training.batches
+    )
     return FunctionScorer(
-        function=IsolatedFunction(evaluate, context.model, config.seed, seeds_numpy=context.work.seeds_numpy),
+        function=IsolatedFunction(
+            evaluate, context.model, config.seed, parties, seeds_numpy=context.work.seeds_numpy
+        ),
         test=context.parties.test,
         store=context.parties.judged,
         device=context.model.input_device,
@@ -364,6 +391,7 @@ class _FromPython:
 
     own_model: bool
     local: LocalFunction | None
+    server: ServerFunction | None
     schedule: ScheduleSection | None
     callbacks: Sequence[Callback]
 
@@ -403,8 +431,9 @@ def _with_training(
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
 
     # The local training.
-    buffers = make_local_buffers(placed.config, flat)
     ledger = Ledger()
+    buffers = make_local_buffers(placed.config, flat, ledger, shares_nothing=placed.built.shares_nothing)
+    buffers.mail.why_no_weight = why_no_weight(placed.config)
     guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
     accepted = placed.before.accepted.union(placed.config.accept)
     # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
@@ -478,6 +507,7 @@ def _with_training(
         training_placement=training_placement,
         own_hooks=placed.buffers.own_hooks,
         own_callbacks=bool(given.callbacks),
+        server=given.server,
         checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
         schedule=schedule,
         ledger=ledger,

@@ -42,6 +42,7 @@ from hpc_fl.engine.callbacks.duality_gap import DualityGap
 from hpc_fl.engine.callbacks.evaluation_function import EvaluationRounds
 from hpc_fl.engine.callbacks.freezing import FrozenLayers, UnfrozenLayers
 from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.callbacks.messages import ServerMessages
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.plan.components import make_decentralised, make_strategy
 from hpc_fl.engine.plan.data.data_privacy import is_private
@@ -101,6 +102,9 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         context.record.party_state = rounds.registry.party_components
 
     # Add the callbacks that act inside a round.
+    if context.server is not None:
+        server = ServerMessages(context.server, context, rounds.params)
+        rounds.callbacks = CallbackGroup([server, *rounds.callbacks.members])
     if (guard := context.executors.guard) is not None:
         rounds.is_private = True
         reset = (
@@ -263,6 +267,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         initial_scores=evaluator.initial,
         scheduler=scheduler,
         is_lean=is_lean,
+        takes_weights=config.training.local is not None and context.buffers.mail.why_no_weight is None,
         selection=make_selection(
             config, strategy, parties, model, context.buffers, measure, arguments.get("amounts")
         ),

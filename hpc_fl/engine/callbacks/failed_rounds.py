@@ -40,7 +40,7 @@ class FailedRoundLimit(Callback):
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         if self.failed < self.limit:  # Gossip may have run further rounds before the failure is known.
-            if result.changes:
+            if result.changes or result.is_weightless:
                 self.failed = 0
             elif cohort or result.refused:
                 self.failed += 1

@@ -12,6 +12,7 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.nan_metrics import NanMetrics
+from hpc_fl.training.mail import Mail
 from hpc_fl.training.rounding import FLOAT32_ADVICE, Rounding
 
 
@@ -29,6 +30,7 @@ class FunctionMetrics(Callback):
         rounding: What 16-bit weights have kept of the hosted parties' steps.
         warn: Takes the warning that they have kept too little.
         name_of: Returns a party's name.
+        mail: Says whether parties have set their weights. Those must not weigh the recorded loss.
     """
 
     may_run_late = True
@@ -39,6 +41,7 @@ class FunctionMetrics(Callback):
     rounding: Rounding
     warn: Callable[[str], None]
     name_of: Callable[[int], str]
+    mail: Mail
     _has_warned: bool = False
     _entries: dict[str, Any] = field(default_factory=dict)
     # Gossip may train several rounds before it reports them. Their metrics wait here by round and party.
@@ -66,12 +69,15 @@ class FunctionMetrics(Callback):
         if self.transport is not None:
             counted = sorted(returned.keys() & result.counted)
             terms = [self._term(party, returned[party]) for party in counted]
-            reports = allgather_json(self.transport, (_sums(terms), self.rounding.least_share()))
-            rank_sums, shares = zip(*reports, strict=True)
+            report = _sums(terms), self.rounding.least_share(), self.mail.has_weights
+            self.mail.has_weights = False
+            rank_sums, shares, has_weights = zip(*allgather_json(self.transport, report), strict=True)
             self._warn_of_rounding(min(shares))
-            total = _sums(rank_sums)
-            if total:
-                means = {name: sum_ / size if size else nan for name, (sum_, size) in total.items()}
+            means = {name: sum_ / size if size else nan for name, (sum_, size) in _sums(rank_sums).items()}
+            loss = means.pop("loss", nan)
+            if any(has_weights):
+                self._entries = {"train_loss": loss or nan}
+            if means:
                 self._entries["train_metrics"] = means
 
     def _term(self, party: int, metrics: Mapping[str, float]) -> dict[str, tuple[float, float]]:

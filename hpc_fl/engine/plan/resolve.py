@@ -33,11 +33,13 @@ def with_arguments(
     local: object = None,
     evaluate: object = None,
     loss: object = None,
+    server: object = None,
     *,
     elastic: bool = False,
 ) -> Config:
     """Step 1: note what the arguments of ``train`` imply. Raises ConfigError if an option excludes one."""
     functions = {"training.local": local, "evaluate.function": evaluate, "training.loss": loss}
+    functions["training.server"] = server
     if given := [key for key, function in functions.items() if function is not None]:
         config = _with_values(config, dict.fromkeys(given, FROM_PYTHON))
         if problem := next(check_config(config), None):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Protocol
 
@@ -115,6 +115,7 @@ class GlobalModelRounds(Rounds):
         shift: How far training starts ahead.
         is_lean: Whether the exchange uses the working model as its outbox.
         starts_in_place: Whether only the working model holds the start of a party that starts ahead.
+        takes_weights: Whether a local function may give its party the weight 0.
         reclaim_params: Waits for a thread that reads ``params``, before the next round changes them.
     """
 
@@ -135,6 +136,7 @@ class GlobalModelRounds(Rounds):
     shift: Shift = USUAL_SHIFT
     is_lean: bool = False
     starts_in_place: bool = False
+    takes_weights: bool = False
     reclaim_params: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
@@ -227,6 +229,8 @@ class GlobalModelRounds(Rounds):
         if self.visits is not None:
             self.visits.end(plan.cohort, self._hosted, self._party_state)
         self.local_models.arrived(mixed.buffers["update"])
+        if not mixed.changes and self.takes_weights and self.samples[list(mixed.counted)].any():
+            return replace(mixed, is_weightless=True)
         return mixed
 
     def _server_step(self, plan: _RoundPlan, mixed: ExchangeResult) -> None:
@@ -316,6 +320,12 @@ class GlobalModelRounds(Rounds):
         amounts = self._amounts_of(parties, samples * self.tokens)
         return self.cohort.weights(round_, parties, self.strategy.weights(amounts))
 
+    def _sampling_factors(self, weights: NDArray[np.float32], trained: Trained) -> NDArray[np.float32]:
+        """Return the factors by which the cohort's rule has changed the strategy's weights."""
+        usual = self.strategy.weights(self._amounts_of(trained.party_ids, trained.samples * self.tokens))
+        factors: NDArray[np.float32] = np.divide(weights, usual, out=np.ones_like(weights), where=usual > 0)
+        return factors
+
     def _without_gradient(self, mixed: Mapping[str, Tensor]) -> list[Tensor]:
         """Return the values and server state of parameters that had no gradient in any party."""
         shared = self.model.shared
@@ -378,12 +388,14 @@ class GlobalModelRounds(Rounds):
         """Yield each result of ``training`` as weighted updates, and note why the exchange excludes any."""
         for trained in training:
             weights = self._weights(round_, trained.party_ids, trained.samples)
+            if trained.weight is not None:
+                weights = trained.weight * self._sampling_factors(weights, trained)
             self.callbacks.on_trained(trained, self.params, weights)
             with self.spans("encode"):
                 buffers = self._outgoing(strategy, trained)
             yield Updates(trained.party_ids, buffers, weights, trained.loss)
             for party in set(self.exchange.left_out) - self.causes.keys():
-                self.causes[party] = self._cause(buffers, trained.party_ids.index(party))
+                self.causes[party] = trained.fault or self._cause(buffers, trained.party_ids.index(party))
             del trained, buffers  # free their memory before the next parties train
 
     def _train(

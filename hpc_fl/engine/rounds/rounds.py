@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
+from hpc_fl.checkpoint.model_file import FUNCTION_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.spans import Spans
@@ -106,7 +107,7 @@ class Rounds(ABC):
         )
         self.registry.rollback.track(buffers.state())
         add = partial(self.registry.add_party_dict, rollback=True, optional=True)
-        add("function", self.buffers.function_state)
+        add(FUNCTION_STATE, self.buffers.function_state)
         attributes = buffers.attributes
         self.registry.add_parties("attributes", lambda: attributes.states, attributes.restore, optional=True)
         self.registry.rollback.track(attributes.states)

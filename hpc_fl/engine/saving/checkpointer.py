@@ -14,7 +14,15 @@ from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, require
 from hpc_fl.checkpoint.best_store import BestStore, Draft
 from hpc_fl.checkpoint.download import Download
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
-from hpc_fl.checkpoint.model_file import PARTY_MODEL_PREFIXES, TIED, is_of_party_model, without_tied
+from hpc_fl.checkpoint.model_file import (
+    FUNCTION_STATE,
+    PARTY_MODEL_PREFIXES,
+    PARTY_STATES,
+    SHARES_NOTHING,
+    TIED,
+    is_of_party_model,
+    without_tied,
+)
 from hpc_fl.checkpoint.model_ranges import PARAMS, exact_keys
 from hpc_fl.checkpoint.pretrained import PretrainedFolder
 from hpc_fl.checkpoint.split.remote import RemoteTensors
@@ -224,14 +232,20 @@ class Checkpointer:
     def _exported_state(self, is_evaluated: bool) -> RoundState:
         """Return the global model, and the tensors of the parties' own models."""
         rounds = self._rounds
+        further = (FUNCTION_STATE,) if PARTY_STATES in self._layout else ()
         if is_evaluated and self._context.config.mode is not Mode.VERTICAL:
             # The whole state would cost gossip another allreduce of the models.
-            state = RoundState({"params": rounds.params}, rounds.registry.party_state(PARTY_MODEL_PREFIXES))
+            prefixes = (*PARTY_MODEL_PREFIXES, *further)
+            state = RoundState({"params": rounds.params}, rounds.registry.party_state(prefixes))
         else:
             state = rounds.state()
         parties = {}
         for party, tensors in state.parties.items():
-            needed = {name: tensors[name] for name in tensors if is_of_party_model(name) or not rounds.whole}
+            needed = {
+                name: tensor
+                for name, tensor in tensors.items()
+                if is_of_party_model(name) or name.partition(".")[0] in further or not rounds.whole
+            }
             if needed:
                 parties[party] = needed
         return RoundState({"params": state.shared["params"]}, parties)
@@ -286,7 +300,13 @@ class Checkpointer:
 
     @cached_property
     def _layout(self) -> dict[str, Any]:
-        return self._split.meta() | self._context.identity.meta()
+        context = self._context
+        layout = self._split.meta() | context.identity.meta()
+        if context.shares_nothing:
+            layout[SHARES_NOTHING] = True
+        if context.shares_nothing or context.server is not None:
+            layout[PARTY_STATES] = context.config.parties
+        return layout
 
     def _lazy_snapshot(
         self, round_: int, meta: dict[str, Any], state: RoundState, remote: RemoteTensors

@@ -34,6 +34,7 @@ from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
+from hpc_fl.training.server_function import ServerFunction
 
 
 def train(
@@ -55,6 +56,7 @@ def train(
     local: LocalFunction | None = None,
     evaluate: EvaluationFunction | None = None,
     loss: LossFunction | None = None,
+    server: ServerFunction | None = None,
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -101,6 +103,8 @@ def train(
             ``loss`` among them. With ``local`` too, the run never calls the model itself.
         loss: A criterion such as ``nn.CrossEntropyLoss(weight)``, or a function of (outputs, targets), in
             place of ``training.loss``. It returns the batch's loss as a scalar, or each sample's loss.
+        server: A function of (model, messages, :class:`hpc_fl.ServerContext`) that rank 0 calls after the
+            strategy's step. ``messages`` has what ``local`` has sent, by the id of each party that counted.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -120,15 +124,16 @@ def train(
     if config is None and ticket and ticket.config:
         config = make_config(unpack_sections(ticket.settings(has_policy=policy is not None)))
     elastic = elastic or join is not None
-    config = with_arguments(config or load_config(), local, evaluate, loss, elastic=elastic)
+    config = with_arguments(config or load_config(), local, evaluate, loss, server, elastic=elastic)
     search_first(config.pythonpath)
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)
     all_ranks = comm is None and transport is None and ticket is None
     run_dir, resume = run_in_job(config, run_dir, resume=resume, all_ranks=all_ranks)
+    callbacks = _checked(callbacks)
     request = Request(
-        config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate, loss
+        config, model, dataset, metrics, run_dir, resume, rules, callbacks, local, evaluate, loss, server
     )
     watched = signals or StopSignals()
     with RUNS.run():

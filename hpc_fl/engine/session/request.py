@@ -27,6 +27,7 @@ from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
+from hpc_fl.training.server_function import ServerFunction
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Request:
     local: LocalFunction | None = None
     evaluate: EvaluationFunction | None = None
     loss: LossFunction | None = None
+    server: ServerFunction | None = None
     token: object = field(default_factory=object)
     """Identifies the call across its sessions, without keeping its arguments alive."""
     frozen: set[str] = field(default_factory=set)
@@ -75,6 +77,7 @@ class Request:
             local=self.local,
             evaluate=self.evaluate,
             loss=self.loss,
+            server=self.server,
             frozen=self.frozen,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from shlex import quote
 
 from torch import nn
 
 from hpc_fl.engine.outcome import Outcome
+from hpc_fl.errors import ModelError
 from hpc_fl.training.evaluation.scores import Scores
 
 
@@ -16,8 +18,6 @@ class Result:
     """The result of a run, on every rank.
 
     Attributes:
-        model: The whole trained module. If it was split over devices or ranks, it is on the CPU, as a private
-            memory map of the last checkpoint that takes memory only where it is used.
         outcome: How the run ended, and its scores.
         run_dir: The run's folder, or None if none was kept.
         student: The distilled model, if one was configured.
@@ -26,12 +26,30 @@ class Result:
         rank: This process's rank in the run, so that a script can let rank 0 alone write or print.
     """
 
-    model: nn.Module
+    _model: nn.Module | None
     outcome: Outcome
     run_dir: Path | None
     student: nn.Module | None = None
     site_report: Path | None = None
     rank: int = 0
+
+    @property
+    def model(self) -> nn.Module:
+        """The whole trained module.
+
+        If it was split over devices or ranks, it is on the CPU, as a private memory map of the last
+        checkpoint that takes memory only where it is used.
+
+        Raises:
+            ModelError: If the run has shared nothing, so that each party has a model of its own.
+        """
+        if self._model is None:
+            raise ModelError(
+                "the run has no global model, because training.personal covers every parameter. Export a "
+                f"party's model with: hpc-fl export {quote(str(self.run_dir))} --party 0 -o party.pt, and "
+                "load it with model.load_state_dict(torch.load('party.pt'))."
+            )
+        return self._model
 
     @property
     def accuracy(self) -> float | None:

@@ -99,6 +99,7 @@ from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
+from hpc_fl.training.server_function import ServerFunction
 
 
 class Session:
@@ -129,6 +130,7 @@ class Session:
         local: LocalFunction | None = None,
         evaluate: EvaluationFunction | None = None,
         loss: LossFunction | None = None,
+        server: ServerFunction | None = None,
         frozen: set[str] | None = None,
     ) -> None:
         self._shown_warnings = begin_keeping()
@@ -195,6 +197,7 @@ class Session:
                 local=local,
                 evaluate=evaluate,
                 loss=loss,
+                server=server,
                 unset=unset_division(config),
                 own_schedule=config.training.schedule,
                 callbacks=self._callbacks,
@@ -269,7 +272,7 @@ class Session:
             print_and_log(__name__, logging.WARNING, f"warning: no report: {error}")
         if outcome.failure is not None:
             raise HpcFlError(outcome.failure)
-        model = without_fast_layout(self.federation.module)
+        model = None if self.context.shares_nothing else without_fast_layout(self.federation.module)
         student = None if self._student is None else without_fast_layout(self._student.model.module)
         return Result(model, outcome, self._folder.path, student, own_report, transport.rank)
 
@@ -304,7 +307,8 @@ class Session:
             self._recorder.emit(StagesRan(*step))
         # The first site of an elastic run may have lost rank 0, and still expects the model.
         is_site = self.keeps_files and config.data.local and config.elastic.enabled
-        if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
+        has_model = self.federation.rounds.whole and not self.context.shares_nothing
+        if (transport.rank == 0 or is_site) and has_model:
             with drawing:
                 notice = self.federation.checkpointer.write_model(self._folder.path)
             if notice:

@@ -77,6 +77,7 @@ class BuiltModule:
         frozen_by_set_up: The parameters that a first call has frozen, which no party repeats.
         trainable: The parameters that were built trainable, which a trial pass must not leave frozen.
         personal: The name patterns of the personal parameters.
+        shares_nothing: Whether the user has made every parameter personal.
         unreached: The parameters of the heads whose outputs do not enter the loss.
         loss: The user's loss function, once it has been tried.
         dtype: The precision of the global model and of the loss.
@@ -98,6 +99,7 @@ class BuiltModule:
     frozen_by_set_up: frozenset[str] = frozenset()
     trainable: frozenset[str] = frozenset()
     personal: tuple[str, ...] = ()
+    shares_nothing: bool = False
     unreached: tuple[str, ...] = ()
     loss: Loss | None = None
     dtype: torch.dtype = torch.float32

@@ -63,14 +63,11 @@ def median_over_ranks(
 class MedianLocalBuffers(LocalBuffers):
     """Gives the global model the coordinate-wise median of the personal parameters and local buffers."""
 
-    def enter_mean(self, transport: Transport) -> None:
-        """Load the median local state of all parties that have trained. Every rank must call it."""
-        if not self._initial:
-            return
+    def _combine(self, transport: Transport) -> Tensor | None:
         rows = torch.empty(len(self._kept), self._length, dtype=torch.float64)
         for place, row in enumerate(self._rows_on_host(self._kept.values())):
             rows[place] = row
-        self._load_flat(median_over_ranks(declare(transport, LOCAL_STATE), rows))
+        return median_over_ranks(declare(transport, LOCAL_STATE), rows, self._ledger)
 
 
 @dataclass(eq=False)

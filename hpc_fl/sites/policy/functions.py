@@ -24,6 +24,7 @@ from hpc_fl.sites.policy.paths import arguments_in
 _FUNCTION_KEYS: Final = (
     "training.loss",
     "training.local",
+    "training.server",
     "evaluate.function",
     *(f"training.schedule.{key}" for key in FUNCTION_ARGUMENTS),
 )

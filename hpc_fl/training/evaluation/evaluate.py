@@ -283,6 +283,9 @@ class Evaluator:
 
     def _function_scores_as_built(self, function: FunctionScorer) -> Scores:
         with evaluation_mode(self.model.module):
+            if self.buffers.shares_nothing:
+                scores = self._function_scores(function)
+                return Scores(scores.loss, scores.accuracy, None, metrics=scores.metrics)
             function.score_shared_model()
         return function.combine()
 
@@ -350,21 +353,24 @@ class Evaluator:
             self.buffers.enter_mean(self.transport)
         if self.function is not None:
             return self._function_scores(self.function)
-        sums, metrics = self._shared_sums()
+        shares_nothing = self.buffers.shares_nothing
+        sums, metrics = (np.zeros((3, 2)), None) if shares_nothing else self._shared_sums()
         rows, table, parties = self._own_scores(self.own_test)
         if self.masking is None:
             scores = self.pooling.open_scores(sums, rows, self._scored, table, parties)
         else:
             scores = self.pooling.masked_scores(sums, rows)
         scores = self._marked(replace(self._own_scorer.add_to(scores), metrics=metrics))
-        return self._with_local(scores, sums, rows, parties)
+        return self._with_local(scores.of_own_models() if shares_nothing else scores, sums, rows, parties)
 
     def _function_scores(self, function: FunctionScorer) -> Scores:
-        function.score_shared_model()
-        has_own_models = self.model.has_local_state or self.own or self.own_test is not None
+        shares_nothing = self.buffers.shares_nothing
+        if not shares_nothing:
+            function.score_shared_model()
+        has_own_models = self.model.has_local_state or self.own
         load_each = partial(self._each_own_model, self.store) if has_own_models else None
         function.score_parties(load_each, self.own_test)
-        return function.combine(self.own_test)
+        return function.combine(self.own_test, shares_nothing=shares_nothing)
 
     @torch.no_grad()
     def unpooled(self) -> Scores:

@@ -1,11 +1,11 @@
 """Calls the user's own evaluation function, and undoes what it does to the model and the generators."""
 
 from collections.abc import Callable, Iterator, Mapping, Sized
-from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from math import ceil
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -23,10 +23,47 @@ from hpc_fl.models.state.object_state import ObjectState
 from hpc_fl.models.state.preserve import digest_in_place, preserved_buffers
 from hpc_fl.models.state.set_up import drawn_at_first_call, holds_arrays
 from hpc_fl.training.batch_dtypes import in_dtype_of
+from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
-from hpc_fl.training.executors.function import SampleCount
+from hpc_fl.training.executor import LocalBuffers, LocalWork
+from hpc_fl.training.executors.function import Batches, SampleCount
 from hpc_fl.training.executors.isolation import Isolation
+from hpc_fl.training.function_state import unpack_state
+from hpc_fl.training.objectives.objective import reads_batches
 from hpc_fl.training.seeding import Stream
+
+
+@dataclass
+class PartyAccess:
+    """Gives an evaluation function what the hosted parties keep and train on.
+
+    Attributes:
+        form: The value of ``training.batches``.
+        opened: Ends the reading ahead of training batches, when the function has returned.
+    """
+
+    model: FlatModel
+    buffers: LocalBuffers
+    store: PartyStore
+    work: LocalWork
+    form: Literal["loader", "converted"] | None
+    opened: ExitStack = field(default_factory=ExitStack)
+
+    def training_batches(self, party: int) -> Batches:
+        """Return the batches of one round, which are the same in every evaluation."""
+        if self.store.sequential:
+            raise ModelError(
+                "evaluate.function: context.training_batches would take samples from the party's iterable "
+                "data set, which its training would then miss. Pass a data set with a length and an index."
+            )
+        model = self.model
+        store = self.store.of([party])
+        work = replace(self.work, accumulate=1)
+        kind = BatchFeed if self.form == "loader" or reads_batches(model, store) else TensorFeed
+        store = store.as_loader() if self.form == "loader" else store
+        feed = kind(store, work, [party], key(work.seed, Stream.EVALUATION), 0, slice(None))
+        cast_for = model.module if self.form is None else None
+        return Batches(feed, party, lambda: None, self.opened, model.input_device, cast_for)
 
 
 @dataclass(frozen=True)
@@ -45,6 +82,27 @@ class EvaluationContext:
     party: int | None
     device: torch.device
     name: str | None = None
+    _parties: PartyAccess | None = field(default=None, repr=False, compare=False)
+
+    @cached_property
+    def state(self) -> dict[Any, Any]:
+        """A copy of the party's ``LocalContext.state``. It is empty if ``party`` is None."""
+        if self._parties is None or self.party is None:
+            return {}
+        buffers = self._parties.buffers
+        return unpack_state(buffers.function_state.get(self.party, {}), buffers.mail.devices)
+
+    @cached_property
+    def received(self) -> dict[Any, Any]:
+        """A copy of what the server function has sent to all parties, and to this one."""
+        return {} if self._parties is None else self._parties.buffers.mail.received(self.party)
+
+    @cached_property
+    def training_batches(self) -> Batches | tuple[()]:
+        """A round of the party's training batches, to adapt the model. It is empty if ``party`` is None."""
+        if self._parties is None or self.party is None:
+            return ()
+        return self._parties.training_batches(self.party)
 
 
 class EvaluationBatches:
@@ -92,6 +150,7 @@ class IsolatedFunction:
         function: The user's function.
         model: The model, which the caller loads and puts into evaluation mode.
         seed: The run's seed. A call draws the same numbers in every round and on every rank.
+        parties: What the function may read of the parties.
         seeds_numpy: Whether that also holds for the draws from NumPy and :mod:`random`.
 
     Attributes:
@@ -99,8 +158,15 @@ class IsolatedFunction:
     """
 
     def __init__(
-        self, function: EvaluationFunction, model: FlatModel, seed: int, *, seeds_numpy: bool
+        self,
+        function: EvaluationFunction,
+        model: FlatModel,
+        seed: int,
+        parties: PartyAccess,
+        *,
+        seeds_numpy: bool,
     ) -> None:
+        self._parties = parties
         self._function = function
         self._model = model
         self._seed = seed
@@ -130,21 +196,21 @@ class IsolatedFunction:
                 first call sets the model's weights or draws tensors that the model keeps.
         """
         module = self._model.module
-        context = EvaluationContext(self.rounds_done, party, self._model.input_device, name)
+        context = EvaluationContext(self.rounds_done, party, self._model.input_device, name, self._parties)
         call = partial(self._call, batches, context)
         if not is_first_call:
-            with _undone(self._model):
+            with undone(self._model):
                 return _as_scores(call(0))
 
         # A first call may initialise weights or draw tensors. Undoing it would lose them, so that is refused.
         objects = ObjectState(module, light=True)
-        with _undone(self._model):
+        with undone(self._model):
             weights = InitialWeights(module)
             scores = _as_scores(call(0))
             has_new_tensors = any(holds_arrays(change.value) for change in objects.changes().values())
             initialised = weights.set_only_once(partial(call, 0))
         if has_new_tensors and not initialised:
-            with _undone(self._model):
+            with undone(self._model):
                 initialised = sorted(
                     map(str, drawn_at_first_call(module, partial(_call_afresh, module, call)))
                 )
@@ -167,10 +233,11 @@ class IsolatedFunction:
             self._isolation.party(context.device),
             torch.no_grad(),
             casting,
+            self._parties.opened,
         ):
             seed_generators(seed, model.devices)
             try:
-                return self._function(model.module, batches, context)
+                return self._function(model.module, batches, replace(context))  # Each call gets new copies.
             except RuntimeError as error:
                 if not lacks_gradients(error):
                     raise
@@ -186,7 +253,7 @@ def _call_afresh(module: nn.Module, call: Callable[[int], object], draw: int) ->
 
 
 @contextmanager
-def _undone(model: FlatModel) -> Iterator[None]:
+def undone(model: FlatModel, function_key: str = "evaluate.function") -> Iterator[None]:
     """Undo what the block does to the model, also if it fails. Raise ModelError for a lasting change.
 
     The trained values are copied to the host. A frozen base may be far larger, and is only checked.
@@ -222,7 +289,7 @@ def _undone(model: FlatModel) -> Iterator[None]:
     unrestored += [name for name, tensor in frozen.items() if digest_in_place(tensor) != digests[name]]
     if unrestored:
         raise ModelError(
-            f"evaluate.function: the function has changed {few(unrestored)} in the model, which cannot be "
+            f"{function_key}: the function has changed {few(unrestored)} in the model, which cannot be "
             "undone for training. Let the function work on copy.deepcopy(model)."
         )
 

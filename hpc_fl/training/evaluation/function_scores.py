@@ -177,15 +177,18 @@ class FunctionScorer:
                 self._nan_metrics.warn(metric, f"party {name}")
         self.has_made_no_call = False
 
-    def combine(self, own_test: OwnTest | None = None) -> Scores:
+    def combine(self, own_test: OwnTest | None = None, *, shares_nothing: bool = False) -> Scores:
         """Return the scores of all ranks' calls since the last time. Every rank must call this.
+
+        If the run ``shares_nothing``, its scores are those of the own models.
 
         Raises:
             EvaluationError: On every rank, if the function has returned or done something invalid on one.
         """
         calls = self._gather()
         self.has_made_no_call = False
-        means = _means(calls.shared_model)
+        own_means = _means(calls.shared_test if own_test and own_test.shared else calls.own_samples)
+        means = own_means if shares_nothing else _means(calls.shared_model)
         metrics = _metrics(means)
         self.names = tuple(metrics or ())
         self.has_accuracy = "accuracy" in means
@@ -201,7 +204,6 @@ class FunctionScorer:
         )
         if own_test is None:
             return scores
-        own_means = _means(calls.shared_test if own_test.shared else calls.own_samples)
         return replace(
             scores,
             own_loss=own_means.get("loss"),

@@ -134,6 +134,14 @@ class Scores:
         scores = {name: getattr(self, name) for name in self.__slots__ if name not in _NOT_RECORDED}
         return {name: value for name, value in scores.items() if value is not None} | dict(self.told or {})
 
+    def of_own_models(self) -> Scores:
+        """Return these scores with the own models' in place of the global model's, for a run without one."""
+        assert self.own_loss is not None
+        scores = replace(self, loss=self.own_loss, accuracy=self.own_accuracy, metrics=self.own_metrics)
+        if self.sampled and "own_loss" in self.sampled:
+            return scores.as_sampled([*self.sampled, "loss", "accuracy", "metrics"])
+        return scores
+
     def as_estimate(self) -> Scores:
         """Return these scores with those of the consensus model marked as estimated."""
         return replace(self, estimated=[name for name in _OF_CONSENSUS if getattr(self, name) is not None])

@@ -24,15 +24,15 @@ from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalBuffers, LocalWork, Received, StepHook, Trained
 from hpc_fl.training.executors.isolation import Isolation
-from hpc_fl.training.executors.loop import LoopExecutor
-from hpc_fl.training.function_state import pack_state, unpack_state
+from hpc_fl.training.executors.loop import LoopExecutor, is_finite_vector
+from hpc_fl.training.function_state import is_finite, pack_state, unpack_state
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.rounding import changed_share
 from hpc_fl.training.seeding import Stream
 from hpc_fl.training.stopped_calls import repeated_after_stop
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class LocalContext:
     """The third argument of a local training function.
 
@@ -45,10 +45,13 @@ class LocalContext:
         round: The round, from 0.
         party: The party's id.
         device: The device of the model and the batches.
-        state: The party's own dictionary, which is checkpointed. It may hold tensors, numbers and strings,
-            also in lists and dictionaries. Changes are undone if the party's update does not count.
+        state: The party's own dictionary, which is checkpointed. It may hold tensors, NumPy arrays, numbers
+            and strings, also in lists and dictionaries. Changes are undone if the update does not count.
         learning_rate: The rate of ``training.optimizer`` in this round, under ``training.schedule``.
         name: The party's name, such as its key or its group. If the parties have none, its id as text.
+        received: A copy of all that the server function has sent to this party. It is empty at first.
+        send: This round's message to the server function, with the types of ``state``.
+        weight: Set it to replace the party's weight in this round's mean. With 0, only its message counts.
     """
 
     round: int
@@ -58,6 +61,9 @@ class LocalContext:
     learning_rate: float
     _optimizer: OptimizerSpec = field(repr=False)
     name: str = ""
+    received: dict[Any, Any] = field(default_factory=dict)
+    send: dict[Any, Any] = field(default_factory=dict)
+    weight: float | None = None
 
     def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
         """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``.
@@ -195,11 +201,12 @@ class FunctionExecutor(LoopExecutor):
         seed_generators(key(feed.seed, Stream.LOCAL, feed.round_, party_id), model.devices)
         self._enter(party_id, received)
         own_objects = buffers.attributes.objects_of(party_id)
-        devices = tuple(dict.fromkeys([model.input_device, *model.devices]))
-        state = unpack_state(buffers.function_state.get(party_id, {}), devices)
+        mail = buffers.mail
+        state = unpack_state(buffers.function_state.get(party_id, {}), mail.devices)
         rate = optimizer.learning_rate(feed.round_)
         name = self._party_names[party_id] if self._party_names else str(party_id)
         context = LocalContext(feed.round_, party_id, model.input_device, state, rate, optimizer, name)
+        context.received = mail.received(party_id)
 
         try:
             with ExitStack() as opened:
@@ -208,12 +215,17 @@ class FunctionExecutor(LoopExecutor):
                 metrics: dict[str, float] = {}
                 if len(batches):
                     metrics = self._call(batches, context, received)
-            has_state = state or party_id in buffers.function_state
-            # The state may hold views of the weights, which are about to be overwritten with the update.
-            packed = pack_state(state, devices) if has_state else None
+            has_state = (
+                not isinstance(context.state, dict) or context.state or party_id in buffers.function_state
+            )
+            # These may hold views of the weights, which are about to be overwritten with the update.
+            packed = pack_state(context.state, mail.devices) if has_state else None
+            weight = self._checked_weight(context.weight)
+            fault = self._post(party_id, context.send, weight)
             is_valid = not len(batches) or buffers.leave(party_id)
-            # A loss of NaN marks a party whose local state has become non-finite.
-            loss = metrics.pop("loss", 0.0) if is_valid else nan
+            loss = metrics.setdefault("loss", metrics.get("train_loss", 0.0))
+            if fault or not is_valid:  # This excludes the party.
+                loss = nan
         except BaseException:
             self._untouched.restore()
             if own_objects is not None:
@@ -223,11 +235,44 @@ class FunctionExecutor(LoopExecutor):
 
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
-        if packed is not None and isfinite(loss) and update.isfinite().all():
+        if packed is not None and isfinite(loss) and is_finite_vector(update):
             buffers.function_state[party_id] = packed
         losses = torch.full((1,), loss, dtype=torch.float32, device=model.device)
         samples = self._weight(feed.store, party_id)
-        return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
+        steps = np.array([batches.taken])
+        weight = None if fault else weight
+        return Trained((party_id,), update.unsqueeze(0), losses, samples, steps, weight=weight, fault=fault)
+
+    def _checked_weight(self, weight: Any) -> float | None:
+        """Return ``context.weight`` as a number. Raise ModelError if it is none, or the run cannot use it."""
+        if weight is None:
+            return None
+        mail = self._buffers.mail
+        if mail.why_no_weight is not None:
+            raise ModelError(
+                f"training.local: the function has set context.weight, but {mail.why_no_weight}. Remove one "
+                "of the two."
+            )
+        with suppress(TypeError, ValueError, RuntimeError):
+            number = float(torch.as_tensor(weight, dtype=torch.float32).detach())
+            if not number < 0:
+                mail.has_weights = True
+                return number
+        raise ModelError(f"training.local: context.weight is {weight!r:.60}. Set a number of at least 0.")
+
+    def _post(self, party_id: int, send: dict[Any, Any], weight: float | None) -> str | None:
+        """Take the party's message. Return why the party is left out, or None if it is not."""
+        mail = self._buffers.mail
+        if message := mail.pack(send, "training.local: context.send"):
+            if not mail.has_server:
+                raise ModelError(
+                    "training.local: the function has put a message into context.send, which nothing reads. "
+                    "Pass server= to hpc_fl.train, or set training.server."
+                )
+            if not is_finite(message):
+                return "a value in context.send is not finite"
+            mail.sent[party_id] = message
+        return None if weight is None or isfinite(weight) else "context.weight is not finite"
 
     def _call(self, batches: Batches, context: LocalContext, received: Tensor) -> dict[str, float]:
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
@@ -305,6 +350,14 @@ class FunctionExecutor(LoopExecutor):
         return {name: digest_in_place(tensor) for name, tensor in self._model.frozen().items()}
 
 
+def as_numbers(named: Mapping[Any, Any]) -> dict[str, float]:
+    """Return a function's metrics as floats, or raise TypeError, ValueError or RuntimeError."""
+    return {
+        str(name): float(value.detach() if isinstance(value, Tensor) else value)
+        for name, value in named.items()
+    }
+
+
 def _as_metrics(returned: Any) -> dict[str, float]:
     named: Mapping[Any, Any]
     if isinstance(returned, Mapping):
@@ -315,10 +368,7 @@ def _as_metrics(returned: Any) -> dict[str, float]:
         named = {"loss": returned}
 
     try:
-        return {
-            str(name): float(value.detach() if isinstance(value, Tensor) else value)
-            for name, value in named.items()
-        }
+        return as_numbers(named)
     except TypeError, ValueError, RuntimeError:
         raise ModelError(
             f"training.local: the function returned {returned!r:.80}. Train the model in place, and return "

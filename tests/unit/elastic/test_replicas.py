@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpc_fl.checkpoint import Snapshot, layout, lock
+from hpc_fl.comm.tensor_messages import TensorMessage, exchange_tensors
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core import lock_file
 from hpc_fl.core.telemetry.jsonl import JsonlSink, read_jsonl
@@ -16,7 +17,6 @@ from hpc_fl.elastic.commit import Commit, Content, Part, buddies, choose
 from hpc_fl.elastic.membership.base import Generation
 from hpc_fl.elastic.replicas import Replicas
 from hpc_fl.elastic.rescue import read_rescues, write_rescue
-from hpc_fl.elastic.tensor_messages import TensorMessage, exchange_tensors
 from hpc_fl.errors import ConfigError
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.plan.components import component
 from hpc_fl.exchange.robust import Aggregator, Bucketing, Mean, SendersMean
 from hpc_fl.exchange.robust.attack import UPDATE_FORGERIES, Attacked
@@ -53,6 +54,9 @@ def make_statistics_rule(config: Config) -> StatisticsMedian | None:
     return StatisticsMedian(config.parties, asynchronous=config.keeps_pace != "synchronous")
 
 
-def make_local_buffers(config: Config, model: FlatModel) -> LocalBuffers:
+def make_local_buffers(
+    config: Config, model: FlatModel, ledger: Ledger, *, shares_nothing: bool
+) -> LocalBuffers:
     """Return the store of personal parameters and local buffers. A robust run takes their median."""
-    return MedianLocalBuffers(model) if is_robust(config) else LocalBuffers(model)
+    kind = MedianLocalBuffers if is_robust(config) else LocalBuffers
+    return kind(model, ledger, shares_nothing=shares_nothing)

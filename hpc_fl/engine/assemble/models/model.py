@@ -26,6 +26,7 @@ from hpc_fl.comm.gate.kinds.control import INITIAL_MODEL
 from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.compatibility.methods import why_must_share
 from hpc_fl.config.section import Custom
 from hpc_fl.config.split_choice import SplitKind, choose_split
 from hpc_fl.config.training import Cnn
@@ -144,7 +145,7 @@ def make_module(
         before: What a resumed run keeps from its beginning.
 
     Raises:
-        ModelError: If the module cannot take the data, or has nothing to train or to share.
+        ModelError: If the module cannot take the data, or has nothing to train, or must share and does not.
         CrowdedTrialError: If the call must be repeated without ``room``.
     """
     if isinstance(user, nn.Module):
@@ -200,18 +201,27 @@ def make_module(
     shapes = tuple(shape for name, shape in trained.items() if name not in unshared)
     if not trained:
         raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
-    if not shapes and personal == config.training.personal:  # A strategy's own patterns may cover all.
-        raise ModelError(
-            f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
-            "learn nothing from each other. Leave at least one parameter shared."
-        )
+    shares_nothing = not shapes and _may_share_nothing(config, personal)
     return replace(
         tried,
         shared_shapes=shapes,
-        personal=personal,
+        personal=("*",) if shares_nothing else personal,  # Running statistics belong to their parameters.
+        shares_nothing=shares_nothing,
         fallback=fallback,
         restore_kernels=factory.restore_kernels,
     )
+
+
+def _may_share_nothing(config: Config, personal: tuple[str, ...]) -> bool:
+    """Return whether the user, and no strategy, has made all parameters personal. Refuse that if need be."""
+    if personal != config.training.personal or config.strategy.spec.family == "ensemble":
+        return False
+    if reason := why_must_share(config):
+        raise ModelError(
+            f"training.personal: {list(personal)} matches every parameter, but {reason}. Remove that "
+            "setting, or leave at least one parameter shared."
+        )
+    return True
 
 
 def _disable_repacking(module: nn.Module) -> None:

@@ -128,6 +128,11 @@ def make_evaluator[E: Evaluator](
     spread = scoring.enabled
     sampled = None if scoring.test_sample is None else scoring.test_sample.size
     own_test = choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled)
+    if own_test is None and context.shares_nothing:
+        raise ConfigError(
+            "training.personal: it matches every parameter, but there are no test samples on which the "
+            "parties' own models can be scored. Give the data a shared test set."
+        )
     # A model that sets attributes may carry state from batch to batch. And the comparison of a joined batch
     # rewinds the generators, from which a background thread draws its dropout masks.
     rules = context.executors.attributes
@@ -262,6 +267,8 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
         recipe = context.parties.recipe
         if not (context.config.data.local and recipe and recipe.plain):  # Sites send no score unasked.
             targets = targets_of(recipe, standard_loss(context.work.loss))
+    if context.shares_nothing:  # These are scores of one model.
+        targets = ()
     if not strategy.is_of_family("ensemble"):
         return make_evaluator(Evaluator, context, metrics, targets=targets)
     if context.parties.test is None:

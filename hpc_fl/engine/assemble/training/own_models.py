@@ -22,6 +22,8 @@ def is_personalised(context: RunContext) -> bool:
     config = context.config
     if config.mode is Mode.VERTICAL or config.streams or config.strategy.spec.family == "ensemble":
         return False
+    if context.server is not None:  # A party's model may be in its state, or come from its messages.
+        return True
     if context.algorithm.personal or "local" in config.training.buffers.values():
         return True
     if config.mode is Mode.GOSSIP:
@@ -83,6 +85,13 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
     """Yield a notice of which scores decide a personalised run's early stopping and best checkpoint."""
     config = context.config
     monitor = context.config.evaluate.monitor
+    if context.shares_nothing:
+        shared = " on the shared test set (evaluate.holdout gives each party its own)"
+        yield (
+            "nothing is shared, so the run has no global model, and its scores are those of the parties' own"
+            + (shared if test is not None and test.shared else "")
+        )
+        return
     if not is_personalised(context) or (monitor or "").startswith(OWN):
         return
 

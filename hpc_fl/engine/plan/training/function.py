@@ -19,6 +19,7 @@ from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.server_function import ServerFunction
 
 
 def local_function(config: Config, given: LocalFunction | None) -> LocalFunction | None:
@@ -29,6 +30,11 @@ def local_function(config: Config, given: LocalFunction | None) -> LocalFunction
 def evaluation_function(config: Config, given: EvaluationFunction | None) -> EvaluationFunction | None:
     """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
     return _function(config, "evaluate.function", config.evaluate.function, "evaluate", given)
+
+
+def server_function(config: Config, given: ServerFunction | None) -> ServerFunction | None:
+    """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
+    return _function(config, "training.server", config.training.server, "server", given)
 
 
 def _function(
@@ -56,8 +62,9 @@ def _function(
     try:
         signature(function).bind(None, None, None)
     except TypeError, ValueError:
+        second = "messages" if argument == "server" else "batches"
         raise ConfigError(
-            f"{key}: got {function!r:.80}, expected a function of (model, batches, context)"
+            f"{key}: got {function!r:.80}, expected a function of (model, {second}, context)"
         ) from None
     return function
 

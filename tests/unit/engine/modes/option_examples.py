@@ -55,6 +55,7 @@ _VALUES = {
     "training.optimizer_rest": "SGD",
     "training.personal": ["*idle"],
     "training.schedule": {"name": "StepLR", "step_size": 1, "gamma": 0.5},
+    "training.server": "support.local_functions:doubles_the_step",
     "training.steps": 3,
     "training.steps_by": "speed",
     "training.stragglers": 0.5,

@@ -59,6 +59,11 @@ STATEFUL = {
         "training.batches": "converted",
         "training.optimizer.momentum": 0.5,
     },
+    "server": {
+        "training.local": "support.local_functions:regression",
+        "training.server": "support.local_functions:adds_momentum",
+        "training.batches": "converted",
+    },
     "personal": {"training.personal": ["*bias"]},
     "schedule": example("training.schedule"),
     "stragglers": example("training.stragglers"),

@@ -69,6 +69,13 @@ def the_function_takes_the_steps(probe):
     assert_updates(probe.run(settings).updates, 3 * UPDATE)
 
 
+@checks("training.server")
+def the_server_changes_the_model_after_the_strategy(probe):
+    settings = {"training.local": "support.local_functions:tripled", "training.batches": "converted"}
+    settings["training.server"] = "support.local_functions:doubles_the_step"
+    assert_updates(probe.run(settings).updates, 6 * UPDATE)
+
+
 @checks("training.optimizer_groups")
 def a_group_has_its_own_weight_decay(probe):
     run = probe.run({"training.optimizer_groups": {"*weight": {"weight_decay": 0.5}}})

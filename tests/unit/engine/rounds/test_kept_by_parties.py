@@ -165,7 +165,6 @@ def test_run_with_personal_parameters_resumes_bitwise(tmp_path: Path) -> None:
     ("changes", "line"),
     [
         ({"training": {"personal": ["tail.*"]}}, "'tail.*' matches no parameter of the model (body.weight"),
-        ({"training": {"personal": ["*"]}}, "matches every parameter"),
         ({"training": {"personal": ["head.*"]}, "strategy": "fedsgd"}, "strategy: fedsgd"),
         ({"training": {"personal": ["head.*"], "executor": "vmap"}}, "its own state"),
         ({"training": {"keep_optimizer": True, "executor": "vmap"}}, "training.keep_optimizer"),

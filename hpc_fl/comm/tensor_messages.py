@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -42,9 +43,20 @@ def exchange_tensors(
     """
     parts = [(part, dest) for dest, message in outgoing.items() for part in _encode(message)]
     sends = RequestGroup([transport.isend(part, dest, _TAG) for part, dest in parts])
-    received = {source: _receive(transport, source) for source in sources}
+    receive = partial(transport.recv, tag=_TAG, shorter="no")
+    received = {source: _receive(partial(receive, source=source), source) for source in sources}
     sends.wait()
     return received, sum(part.nbytes for part, _ in parts)
+
+
+def broadcast_tensors(transport: Transport, message: TensorMessage) -> tuple[TensorMessage, int]:
+    """Return rank 0's message on every rank, and the number of bytes that this rank has sent (collective)."""
+    if transport.rank:
+        return _receive(transport.broadcast, 0), 0
+    parts = _encode(message)
+    for part in parts:
+        transport.broadcast(part)
+    return message, (transport.size - 1) * sum(part.nbytes for part in parts)
 
 
 def _encode(message: TensorMessage) -> list[NDArray[Any]]:
@@ -61,12 +73,12 @@ def _encode(message: TensorMessage) -> list[NDArray[Any]]:
     return [lengths, head, *(array for array in arrays if array.size > _SMALL_BYTES)]
 
 
-def _receive(transport: Transport, source: int) -> TensorMessage:
+def _receive(fill: Callable[[NDArray[Any]], object], source: int) -> TensorMessage:
     lengths = np.empty(2, np.int64)  # of the JSON header, and of the header with the small tensors
-    transport.recv(lengths, source, _TAG, "no")
+    fill(lengths)
     head = np.empty(lengths[1], np.uint8)
     offset = int(lengths[0])
-    transport.recv(head, source, _TAG, "no")
+    fill(head)
 
     try:
         note, entries = json.loads(head[:offset].tobytes())
@@ -80,7 +92,7 @@ def _receive(transport: Transport, source: int) -> TensorMessage:
     for tensor in tensors.values():
         data = as_bytes(tensor).numpy()
         if data.size > _SMALL_BYTES:
-            transport.recv(data, source, _TAG, "no")
+            fill(data)
         else:
             data[:] = head[offset : offset + data.size]
             offset += data.size

@@ -1,0 +1,133 @@
+"""Calls the user's server function, and takes what it has done to the global model."""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.core.flat import FlatModel, Segment
+from hpc_fl.core.generators import restored_generators, seeded_numpy
+from hpc_fl.core.rng import key
+from hpc_fl.errors import ModelError, few
+from hpc_fl.training.determinism import seed_generators
+from hpc_fl.training.evaluation.function import undone
+from hpc_fl.training.evaluation.measure import evaluation_mode
+from hpc_fl.training.executor import LocalBuffers
+from hpc_fl.training.executors.function import as_numbers
+from hpc_fl.training.executors.isolation import Isolation
+from hpc_fl.training.seeding import Stream
+
+
+@dataclass(slots=True)
+class ServerContext:
+    """The third argument of a server function. Its dictionaries take the types of ``LocalContext.state``.
+
+    Attributes:
+        round: The round, from 0.
+        device: The device of the model.
+        previous: By name, the shared parameters and averaged buffers of the global model before this round.
+        state: The server's own dictionary, which is checkpointed.
+        send: Entries for every party's ``received``, where a key stays until it is sent again.
+        send_to: By a party's id or name, such entries for that party alone.
+    """
+
+    round: int
+    device: torch.device
+    previous: dict[str, Tensor]
+    state: dict[Any, Any]
+    send: dict[Any, Any] = field(default_factory=dict)
+    send_to: dict[int | str, dict[Any, Any]] = field(default_factory=lambda: defaultdict(dict))
+
+
+ServerFunction: TypeAlias = Callable[[nn.Module, dict[int, dict[Any, Any]], ServerContext], Any]
+"""Gets the messages by party id, may change the global model in place, and may return numbers by name."""
+
+
+class IsolatedServer:
+    """A server function whose calls change only the global model's shared tensors, and no generator."""
+
+    def __init__(self, function: ServerFunction, model: FlatModel, buffers: LocalBuffers, seed: int) -> None:
+        self._function = function
+        self._model = model
+        self._buffers = buffers
+        self._seed = seed
+        self._isolation = Isolation()
+        self._shared = {segment.name: segment for segment in (*model.shared_segments, *model.buffer_segments)}
+
+    def tensors_of(self, params: Tensor) -> dict[str, Tensor]:
+        """Return copies of the shared tensors in ``params`` (n,), with the module's dtypes."""
+        return {name: _copy_of(segment, params) for name, segment in self._shared.items()}
+
+    def __call__(
+        self,
+        params: Tensor,
+        messages: dict[int, dict[Any, Any]],
+        context: ServerContext,
+        collect: Callable[[], None],
+    ) -> tuple[list[Segment], dict[str, float] | None]:
+        """Call the function, and write its changes into the global model ``params`` (n,).
+
+        ``collect`` runs while the module has the function's values, of which ``context`` may hold views.
+
+        Returns:
+            The segments that have changed, and the function's metrics.
+
+        Raises:
+            ModelError: If the function changes anything else of the model, or makes a weight non-finite.
+        """
+        model = self._model
+        seed = key(self._seed, Stream.SERVER, context.round)
+        with self._buffers.attributes.outside_parties():
+            model.load(params)
+            self._buffers.enter_initial()  # The last party's local state would depend on the ranks.
+            with undone(model, "training.server"), restored_generators(), seeded_numpy(seed):
+                seed_generators(seed, model.devices)
+                with evaluation_mode(model.module), self._isolation.party(context.device):
+                    with torch.enable_grad(), model.casting(cache=False):
+                        metrics = _as_metrics(self._function(model.module, messages, context))
+                    collect()
+                model.collect_parameters()
+                model.collect_buffers()
+                changed = self._changed_segments(params)
+                for segment in changed:
+                    segment.of(params).copy_(segment.of(model.values))
+        return changed, metrics
+
+    def _changed_segments(self, params: Tensor) -> list[Segment]:
+        model = self._model
+        segments = (*model.segments, *model.buffer_segments)
+        changed = [segment for segment in segments if not segment.of(model.values).equal(segment.of(params))]
+        if personal := [segment.name for segment in changed if segment.name not in self._shared]:
+            raise ModelError(
+                f"training.server: the function has changed {few(personal)}, of which each party has its own "
+                "(training.personal). Put the values into context.send, and load them in your local function."
+            )
+        if invalid := [segment.name for segment in changed if not segment.of(model.values).isfinite().all()]:
+            raise ModelError(
+                f"training.server: the function has written NaN or infinity into {few(invalid)}. Check its "
+                "divisions, for example by the weight of a group that has no party in this round."
+            )
+        return changed
+
+
+def _copy_of(segment: Segment, params: Tensor) -> Tensor:
+    if segment.dtype.is_complex:
+        return torch.view_as_complex(segment.of(params).clone()).to(segment.dtype)
+    values = segment.of(params) if segment.dtype.is_floating_point else segment.of(params).round()
+    return values.to(segment.dtype, copy=True)
+
+
+def _as_metrics(returned: object) -> dict[str, float] | None:
+    if returned is None:
+        return None
+    if isinstance(returned, Mapping):
+        with suppress(TypeError, ValueError, RuntimeError):
+            return as_numbers(returned)
+    raise ModelError(
+        f"training.server: the function returned {returned!r:.80}. Change the model in place, put messages "
+        "into context.send, and return None or a dictionary of numbers."
+    )
