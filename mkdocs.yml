@@ -55,6 +55,7 @@ nav:
       - train/data.md
       - train/pretrained.md
       - train/own-loop.md
+      - train/methods.md
       - train/results.md
       - train/standard-jobs.md
       - train/simulation.md
