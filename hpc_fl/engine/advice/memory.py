@@ -255,7 +255,10 @@ class MemoryPlan:
         )
         space = disk_space(self.buffers)
         config = self._config
-        if not space.best_rounds or config.elastic.enabled or config.parallel.party_ranks > 1:
+        is_held = (
+            self._device.type == "cuda" and not config.elastic.enabled and config.parallel.party_ranks == 1
+        )
+        if not (space.best_rounds and is_held):
             return text
         return (
             f"{text} With {format_bytes(BEST_ROUND_ROOM * space.best_round)} more, rank 0 keeps the best "

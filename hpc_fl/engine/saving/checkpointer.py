@@ -55,7 +55,7 @@ from hpc_fl.strategies.streams import split_into_fragments
 from hpc_fl.training.evaluation.measure import evaluation_mode, loading_weights
 
 _COPIED_BYTES: Final = 1 << 24
-"""A best model of up to this size is copied without asking whether the host has room."""
+"""A best model of up to this size is copied on any device, without asking whether the host has room."""
 
 
 class Checkpointer:
@@ -178,7 +178,7 @@ class Checkpointer:
         # And a failed rank cannot ask for a round that is held for a folder which it does not see.
         can_hold = not (context.config.elastic.enabled or isinstance(self._store, SeparateStores))
         if can_hold and self.best.writes_model:
-            can_hold = self._has_room(snapshot)
+            can_hold = self._should_hold(snapshot)
         draft = self.best.collect(snapshot, remote.turn, can_hold=can_hold)
         if draft is None:
             return
@@ -193,11 +193,15 @@ class Checkpointer:
         else:
             self.best.hold(draft)
 
-    def _has_room(self, snapshot: Snapshot) -> bool:
-        """Return whether the host can hold the snapshot. Print a note the first time it has not."""
+    def _should_hold(self, snapshot: Snapshot) -> bool:
+        """Return whether the snapshot is to wait in memory. Print a note the first time that room lacks."""
         nbytes = _nbytes(snapshot.model) + _nbytes(party_tensors(snapshot))
         needed = BEST_ROUND_ROOM * nbytes
-        if nbytes <= _COPIED_BYTES or needed <= spare_host_bytes(self._context.world.local_size):
+        if nbytes <= _COPIED_BYTES:
+            return True
+        if self._context.model.device.type == "cpu":  # A copy saves no time there.
+            return False
+        if needed <= spare_host_bytes(self._context.world.local_size):
             return True
         if not self._has_lacked_room:
             self._has_lacked_room = True

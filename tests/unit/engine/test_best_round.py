@@ -124,9 +124,8 @@ class Peak(hpc_fl.Callback):
         return getattr(self, "score", 0.0)
 
 
-def without_room(patch):
+def as_large(patch):
     patch.setattr(checkpointer, "_COPIED_BYTES", 0)
-    patch.setattr(checkpointer, "spare_host_bytes", lambda _: 0)
 
 
 @pytest.mark.parametrize("is_large", [False, True])
@@ -143,7 +142,7 @@ def without_room(patch):
 )
 def test_the_best_round_exports_as_its_checkpoint_does(ranks, settings, is_large, tmp_path, monkeypatch):
     if is_large:
-        without_room(monkeypatch)
+        as_large(monkeypatch)
     tree = {"rounds": 4, "evaluate": {"monitor": "f1", "mode": "max"}, "checkpoint": {"every": 1, "keep": 4}}
     tree["telemetry"] = {"report": False, "tensorboard": False}
 
@@ -177,7 +176,7 @@ def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, m
 
     def write_part(folder, snapshot, *arguments, write_part=best_store.write_part, **options):
         assert has_trained.wait(60)
-        # Without room for a copy, the model is read from the run's own memory.
+        # A large model on a CPU is read from the run's own memory.
         assert (type(snapshot.model["weight"]) is not torch.Tensor) == is_large
         return write_part(folder, snapshot, *arguments, **options)
 
@@ -192,10 +191,10 @@ def test_the_parties_train_while_the_best_round_is_written(is_large, tmp_path, m
 
     monkeypatch.setattr(best_store, "write_part", write_part)
     if is_large:
-        without_room(monkeypatch)
+        as_large(monkeypatch)
     train(tmp_path, PEAK, evaluate=evaluate, callbacks=[AfterTraining()])
     assert_equal(read_model(find_checkpoint(tmp_path, "best"))["weight"], evaluated[1])
-    assert capsys.readouterr().err.count("is not kept in memory") == is_large
+    assert "is not kept in memory" not in capsys.readouterr().err
     with pytest.raises(CheckpointError, match="no model of its own"):
         read_party(find_checkpoint(tmp_path, "best"), "b")
 
@@ -238,8 +237,6 @@ def test_no_round_waits_for_a_disk_that_hangs(ranks, settings, tmp_path, monkeyp
 
     monkeypatch.setattr(layout, "begin", begin)
     monkeypatch.setattr(best_store, "INTERVAL", 0)
-    monkeypatch.setattr(checkpointer, "_COPIED_BYTES", 0)
-    monkeypatch.setattr(checkpointer, "spare_host_bytes", lambda _: math.inf)
     best = find_checkpoint(run("held"), "best")
     checkpoint = find_checkpoint(run("saved", "checkpoint.every=4", "checkpoint.best=false"), 4)
     assert best.name == checkpoint.name

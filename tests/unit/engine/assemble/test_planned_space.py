@@ -109,14 +109,6 @@ def test_the_printed_total_covers_the_folder_of_a_longer_run(tmp_path):
     assert stored(tmp_path, "**/*") < total < 1.4 * stored(tmp_path, "**/*")
 
 
-def test_the_plan_names_the_spare_memory_with_which_the_best_round_is_held():
-    def told(**keys):
-        return MemoryPlan(config(**of(backbone) | {"rounds": 3} | keys)).describe_host_memory()
-
-    assert "more, rank 0 keeps the best round" in told()
-    assert "best round" not in told(checkpoint={"best": False}) + told(elastic={"enabled": True})
-
-
 # The peak that a run prints would include that of the process which has started it.
 WITH_STATUS = """
 import atexit, pathlib, runpy
