@@ -5,7 +5,23 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from support.methods import PARTIES, SIZES, X, Y, fit, mlp, records_of, train
+from support import jobs
+from support.dying_ranks import DEAD, Death, train_with_deaths
+from support.methods import (
+    FIXED,
+    PARTIES,
+    SIZES,
+    X,
+    configuration,
+    dataset,
+    fit,
+    local,
+    mlp,
+    plain_loop,
+    records_of,
+    server,
+    train,
+)
 from torch import nn
 
 import hpc_fl
@@ -13,61 +29,11 @@ from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.sites.policy.functions import references_in
 
-COHORTS = [[0, 1, 4], [1, 2, 3], [0, 2], [0, 3, 4]]
-FIXED = f"cohort={{name: fixed, rounds: {COHORTS}}}"
 NOISE = "exchange.transforms=[{name: clip, norm: 1}, {name: noise, multiplier: 1}]"
 
 
 def ignore(*_):
     pass
-
-
-def local(model, batches, context):
-    """Use every part of the interface, so that leaving out any one changes the result."""
-    with torch.no_grad():
-        model[0].bias += context.received.get("shift", 0) + context.received.get("own", 0)
-    loss = fit(model, *next(iter(batches)))
-    context.state = {"visits": context.state.get("visits", np.zeros(1)) + 1}
-    context.send["bias"] = model[0].bias
-    context.weight = context.party + context.state["visits"].item()
-    return loss
-
-
-@torch.no_grad()
-def server(model, messages, context):
-    context.state |= {party: message["bias"] for party, message in messages.items()}
-    model[2].weight.lerp_(context.previous["2.weight"], -0.5)
-    if context.round % 2 == 0:
-        context.send["shift"] = sum(context.state.values()) / 50
-    context.send_to[f"p{min(messages)}"]["own"] = torch.full((5,), context.round / 10)
-    return {"known": len(context.state)}
-
-
-def plain_loop():
-    shared = mlp()
-    visits = [0] * PARTIES
-    biases = {}
-    shift = 0
-    own = {}
-    for round_, cohort in enumerate(COHORTS):
-        states = []
-        for party in cohort:
-            model = mlp()
-            model.load_state_dict(shared.state_dict())
-            model[0].bias.data += shift + own.get(party, 0)
-            fit(model, X[party], Y[party])
-            visits[party] += 1
-            biases[party] = model[0].bias.detach()
-            states.append(model.state_dict())
-        weights = torch.tensor([party + visits[party] for party in cohort])
-        mean = {name: sum(w * s[name] for w, s in zip(weights, states, strict=True)) for name in states[0]}
-        mean = {name: total / weights.sum() for name, total in mean.items()}
-        mean["2.weight"] += (mean["2.weight"] - shared[2].weight.detach()) / 2
-        shared.load_state_dict(mean)
-        if round_ % 2 == 0:
-            shift = sum(biases.values()) / 50
-        own[min(cohort)] = round_ / 10
-    return shared.state_dict()
 
 
 @pytest.mark.every_case
@@ -88,8 +54,39 @@ def test_other_synchronous_runs_give_the_same_model(setting, tmp_path):
     torch.testing.assert_close(result.model.state_dict(), plain_loop(), atol=2e-3, rtol=0)
 
 
+@pytest.mark.every_case
+@pytest.mark.parametrize(("victim", "message"), [(0, 0), (0, 4), (0, 6), (0, 8), (2, 3), (1, 5)])
+def test_an_elastic_run_recovers_the_servers_state_and_the_messages(victim, message, tmp_path):
+    objects = {"model": mlp, "dataset": dataset(), "local": local, "server": server}
+    run = train_with_deaths(
+        3, configuration(FIXED, "rounds=4"), tmp_path, {victim: Death(2, message)}, **objects
+    )
+    assert run.results[victim] == DEAD
+    assert [recovery["source"] for recovery in run.recoveries] == ["memory"]
+    for result in run.survivors:
+        torch.testing.assert_close(result.model.state_dict(), plain_loop())
+
+
+FAILING = """
+import hpc_fl
+
+def server(model, messages, context):
+    context.send["x"] = 1 / (1 - context.round)
+
+config = hpc_fl.load_config(None, ["model=mlp", "telemetry={tensorboard: false, report: false}"])
+hpc_fl.train(config, local=lambda *_: None, server=server)
+"""
+
+
+@pytest.mark.usefixtures("mpi", "forked")
+def test_an_error_in_the_server_ends_all_ranks_with_one_message(tmp_path):
+    (tmp_path / "failing.py").write_text(FAILING)
+    code, output = jobs.mpirun(3, "failing.py", folder=tmp_path)
+    assert (code, output.count("Traceback"), "1 / (1 - context.round)" in output) == (1, 1, True), output
+
+
 def test_the_server_is_named_in_the_configuration_and_known_to_policies(tmp_path):
-    names = f"training.local={__name__}:local", f"training.server={__name__}:server"
+    names = "training.local=support.methods:local", "training.server=support.methods:server"
     torch.testing.assert_close(train(tmp_path, FIXED, "rounds=4", *names).model.state_dict(), plain_loop())
     assert [found.name for found in references_in({"training.server": "mine:server"})] == ["mine:server"]
 
@@ -338,16 +335,14 @@ REFUSALS = {
 @pytest.mark.every_case
 @pytest.mark.parametrize("setting", REFUSALS)
 def test_a_server_is_refused_before_the_run_and_a_weight_at_once(setting, tmp_path):
+    settings = [setting]
+    if setting == NOISE:
+        settings += ["strategy.weighting=equal", "accept=[noise_without_guarantee]"]
     with pytest.raises(ConfigError, match=f"training.server.*{REFUSALS[setting]}"):
-        train(tmp_path, setting, "strategy.weighting=equal", local=ignore, server=ignore)
+        train(tmp_path, *settings, local=ignore, server=ignore)
     assert not list(tmp_path.iterdir())
     with pytest.raises(ModelError, match=r"has set context\.weight, but"):
-        train(
-            tmp_path,
-            setting,
-            "strategy.weighting=equal",
-            local=lambda *arguments: setattr(arguments[2], "weight", 1),
-        )
+        train(tmp_path, *settings, local=sets(weight=1))
 
 
 def adds(name, value, model, _messages, _context):
