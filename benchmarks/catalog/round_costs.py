@@ -63,6 +63,22 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "flwr": (None, "Flower's environment (default: that of scripts/install_baseline.sh)."),
         "pfl": (None, "The environment of pfl-research (default: likewise)."),
     }),
+    "methods": Benchmark(
+        "FedProto and FedAMP by local= and server=, against a plain loop and Flower.",
+        7, "case=round,fixed,memory,large parties=2 ranks=1 turns=1 runs=1 megabytes=8 hidden=500", {
+        "case": (
+            "round,flower,fixed,memory,large",
+            "Against the loop; against Flower (needs root); a party's fixed cost; memory; a large model.",
+        ),
+        "methods": ("fedproto,fedamp,fedper,fedavg", "fixed: the methods. round runs only the first two."),
+        "parties": ("20,200", "Numbers of parties. fixed takes the largest up to 50, and large up to 8."),
+        "ranks": ("1,2", "round and large: numbers of ranks, 1 or 2."),
+        "turns": ("3", "Timed rounds of a run. round and flower take twice as many below 50 parties."),
+        "runs": ("2", "flower and memory: runs of each side."),
+        "megabytes": ("120", "memory: the size of all parties' messages of a round."),
+        "hidden": ("30200", "large: the width of the hidden layer, with 331 parameters a unit."),
+        "flwr": (None, "Flower's environment (default: that of scripts/install_baseline.sh)."),
+    }),
     "gpu": Benchmark(
         "Kernels, large jobs and simulations on one GPU, against plain PyTorch.",
         12, "size=tiny models=gpt2 tasks=cifar,gossip rounds=3 steps=2 processes=1", {
