@@ -114,13 +114,14 @@ def read_as_loader(source: Source, rows: Int64Array) -> LoaderBatch:
 
 
 def _collated(source: Source, rows: Int64Array) -> Any:
+    # Checking a protocol takes as long as reading a small batch.
+    if type(source) is ArraySource or not isinstance(source, (Collating, BatchSource, ConcatSource)):
+        return _of_arrays(source, rows)
     description = f"samples {few(rows.tolist())}"
     if isinstance(source, Collating):
         return source.collate_as_loader(source.samples(rows), description)
     if isinstance(source, BatchSource):
         return source.batch(rows).as_collated()
-    if not isinstance(source, ConcatSource):
-        return _of_arrays(source, rows)
 
     parts = source.divide(rows)
     first, _, first_rows = parts[0]

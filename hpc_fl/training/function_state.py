@@ -19,6 +19,8 @@ from hpc_fl.errors import ModelError
 
 _STRUCTURE: Final = "structure"
 _CONTAINERS: Final[Mapping[str, Any]] = {"dict": dict, "list": list, "tuple": tuple}
+_PLAIN: Final = (int, float, str, type(None))
+_SEQUENCES: Final = (list, tuple)
 
 Lent = MutableMapping[int, Tensor]
 """By their ids, the packed tensors that a function has been given without a copy."""
@@ -71,12 +73,12 @@ def pack_state(
     def describe(value: Any) -> Any:
         """Return a plain value as it is, and anything else as [kind, content]. Tensors go to ``tensors``."""
         value = value.item() if isinstance(value, np.generic) else value
-        if value is None or isinstance(value, int | float | str):
+        if isinstance(value, _PLAIN):
             return value
+        if isinstance(value, _SEQUENCES):
+            return ["list" if isinstance(value, list) else "tuple", list(map(describe, value))]
         if isinstance(value, Tensor):
             return describe_tensor(value)
-        if isinstance(value, list | tuple):
-            return ["list" if isinstance(value, list) else "tuple", list(map(describe, value))]
         if isinstance(value, Mapping):
             return ["dict", list(map(describe, value.items()))]
         if type(value) is np.ndarray and value.dtype.kind in "biuf" and value.itemsize <= 8:
@@ -142,7 +144,8 @@ def is_finite(packed: State) -> bool:
     json.loads(_text_of(packed), parse_constant=not_finite.append)
     for tensor in packed.values():
         # A finite sum proves finite terms, and takes no temporary of their size.
-        if not (tensor.is_floating_point() and isfinite(tensor.sum().item())) and not tensor.isfinite().all():
+        may_fail = tensor.is_complex() or (tensor.is_floating_point() and not isfinite(tensor.sum().item()))
+        if may_fail and not tensor.isfinite().all():
             return False
     return not not_finite
 

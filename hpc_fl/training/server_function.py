@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.generators import restored_generators, seeded_numpy
@@ -43,7 +43,7 @@ class ServerContext:
     send_to: dict[int | str, dict[Any, Any]] = field(default_factory=lambda: defaultdict(dict))
 
 
-ServerFunction: TypeAlias = Callable[[nn.Module, dict[int, dict[Any, Any]], ServerContext], Any]
+ServerFunction: TypeAlias = Callable[[Any, dict[int, dict[Any, Any]], ServerContext], Any]
 """Gets the messages by party id, may change the global model in place, and may return numbers by name."""
 
 

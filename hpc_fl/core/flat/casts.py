@@ -18,6 +18,8 @@ class UncastTensors:
 
     def __init__(self, model: FlatModel) -> None:
         self._model = model
+        self._trained = {segment.name: segment for segment in model.segments}
+        self._frozen = model.frozen().keys()
         self._memory = {
             name: tensor.data for name, tensor in named_tensors(model.module).items() if _is_castable(tensor)
         }
@@ -30,19 +32,19 @@ class UncastTensors:
         check of the frozen tensors.
         """
         model = self._model
-        trained = {segment.name: segment for segment in model.segments}
-        frozen = model.frozen()
+        trained = self._trained
         buffers = {}
         for name, tensor in named_tensors(model.module).items():
             memory = self._memory.get(name)
-            if memory is None or not _is_castable(tensor) or tensor.shape != memory.shape:
+            if memory is None:
                 continue
             is_cast = tensor.dtype != memory.dtype
+            if (name in trained and not is_cast) or not _is_castable(tensor) or tensor.shape != memory.shape:
+                continue
 
             if name in trained:
-                if is_cast:
-                    _take_trained(tensor, memory, trained[name].of(model.values))
-            elif name in frozen or isinstance(tensor, nn.Parameter):
+                _take_trained(tensor, memory, trained[name].of(model.values))
+            elif name in self._frozen or isinstance(tensor, nn.Parameter):
                 if tensor.data_ptr() != memory.data_ptr() and _is_cast_of(tensor, memory):
                     tensor.data = memory
             elif is_cast:

@@ -178,6 +178,8 @@ class FlatModel:
         self._slots = [Slot(self.module, segment.name) for segment in self.segments]
         self._first_parts = [parts_of(param)[0] for param in self._parameters]
         self._memories = [part.data for part in self._first_parts]
+        personal_segments = self.segments[len(self.shared_segments) :]
+        self._personal_views = {segment.name: segment.of(self.values) for segment in personal_segments}
         # For each averaged buffer: its view of `values`, and its slot in the module.
         self._statistics = [
             (segment.of(self.values), Slot(self.module, segment.name)) for segment in self.buffer_segments
@@ -437,15 +439,15 @@ class FlatModel:
 
     def local_state(self) -> dict[str, Tensor]:
         """Return copies of a party's own state: its personal parameters and its ``local`` buffers."""
-        personal = {segment.name: segment.of(self.values).clone() for segment in self._personal_segments}
+        personal = {name: view.clone() for name, view in self._personal_views.items()}
         return personal | {name: slot.tensor.detach().clone() for name, slot in self._local.items()}
 
     @torch.no_grad()
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
         """Load a party's own state, as returned by :meth:`local_state`, into the module."""
-        for segment in self._personal_segments:
-            segment.of(self.values).copy_(state[segment.name])
-        if self._personal_segments:
+        for name, view in self._personal_views.items():
+            view.copy_(state[name])
+        if self._personal_views:
             self.publish()
         for name, slot in self._local.items():
             # Such a frozen parameter needs its own memory, or the copy would overwrite a trained one.
@@ -460,11 +462,7 @@ class FlatModel:
     @property
     def has_local_state(self) -> bool:
         """Whether the model has personal parameters or ``local`` buffers; equal on all of a party's ranks."""
-        return self._has_local_buffers or bool(self._personal_segments or self.changing_frozen)
-
-    @property
-    def _personal_segments(self) -> tuple[Segment, ...]:
-        return self.segments[len(self.shared_segments) :]
+        return self._has_local_buffers or bool(self._personal_views or self.changing_frozen)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the tensors of the module's ``state_dict()``, as :func:`tensors_of` does."""

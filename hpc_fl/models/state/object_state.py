@@ -19,7 +19,7 @@ from copy import copy
 from enum import Enum
 from functools import cached_property, partial
 from itertools import chain
-from operator import eq, is_
+from operator import eq, is_, methodcaller
 from types import (
     BuiltinFunctionType,
     FunctionType,
@@ -139,6 +139,20 @@ class ObjectState:
             if not any(map(is_lazy, (*layer._parameters.values(), *layer._buffers.values()))):
                 self._layer = name
                 self._record_all(self._record_object(layer, name))
+        self._join_dictionaries()
+
+    def _join_dictionaries(self) -> None:
+        """Line up the dictionaries' contents, so that a few calls can show that none has changed."""
+        entries = self._dictionaries.values()
+        self._empty = [live for _, live, saved in entries if not saved]
+        self._filled = [live for _, live, saved in entries if saved]
+        self._contents = _contents_of([saved for _, _, saved in entries if saved])
+
+    def _changed_dictionaries(self) -> Iterator[tuple[str, _Dictionary]]:
+        if any(self._empty) or not _same_contents(_contents_of(self._filled), self._contents):
+            for path, entry in self._dictionaries.items():
+                if not _same_items(entry.live, entry.saved):
+                    yield path, entry
 
     def extension(self, values: list[object]) -> ObjectState:
         """Return a record of only those objects in ``values`` that this record lacks, under ``.index``."""
@@ -148,18 +162,18 @@ class ObjectState:
         record.objects = dict(self.objects)
         record._layer = ""
         record._record_all(_below("", enumerate(values)))
+        record._join_dictionaries()
         return record
 
     def changes(self) -> dict[Place, Change]:
         """Return the places that have another value than in the record."""
         changes = {}
-        for path, (layer, live, saved) in self._dictionaries.items():
-            if (live or saved) and not _same_items(live, saved):
-                for key in saved | live:
-                    value = live.get(key, UNSET)
-                    before = saved.get(key, UNSET)
-                    if not _same_value(value, before) and not self._ignores(path, key, before):
-                        changes[Place(path, key)] = Change(value, layer)
+        for path, (layer, live, saved) in self._changed_dictionaries():
+            for key in saved | live:
+                value = live.get(key, UNSET)
+                before = saved.get(key, UNSET)
+                if not _same_value(value, before) and not self._ignores(path, key, before):
+                    changes[Place(path, key)] = Change(value, layer)
         for place, slot in self._slots.items():
             value = slot.read()
             if not slot.equal(value, slot.saved):
@@ -168,13 +182,12 @@ class ObjectState:
 
     def restore(self, keep: Collection[Place] = ()) -> list[Place]:
         """Undo the changes since the record but those in ``keep``, and return the ones that cannot be."""
-        for path, (_, live, saved) in self._dictionaries.items():
-            if (live or saved) and not _same_items(live, saved):
-                restored = dict(saved)
-                for key in saved | live:
-                    if Place(path, key) in keep or self._ignores(path, key, saved.get(key)):
-                        _set_item(restored, key, live.get(key, UNSET))
-                _refill(live, restored)
+        for path, (_, live, saved) in self._changed_dictionaries():
+            restored = dict(saved)
+            for key in saved | live:
+                if Place(path, key) in keep or self._ignores(path, key, saved.get(key)):
+                    _set_item(restored, key, live.get(key, UNSET))
+            _refill(live, restored)
 
         unrestored = []
         for place, slot in self._slots.items():
@@ -435,7 +448,19 @@ def _same_elements(first: Collection[object], second: Collection[object]) -> boo
 
 
 def _same_items(first: dict[Any, Any], second: dict[Any, Any]) -> bool:
+    if not (first or second):
+        return True
     return _same_elements(first, second) and all(map(is_, first.values(), second.values()))
+
+
+def _contents_of(dictionaries: list[dict[Any, Any]]) -> tuple[list[int], list[object]]:
+    """Return the dictionaries' lengths, and all their keys followed by all their values."""
+    keys_and_values = chain(dictionaries, map(methodcaller("values"), dictionaries))
+    return list(map(len, dictionaries)), list(chain.from_iterable(keys_and_values))
+
+
+def _same_contents(first: tuple[list[int], list[object]], second: tuple[list[int], list[object]]) -> bool:
+    return first[0] == second[0] and _same_elements(first[1], second[1])
 
 
 def _same_bytes(first: np.ndarray[Any, Any], second: np.ndarray[Any, Any]) -> bool:
@@ -493,7 +518,7 @@ def _refill(container: Any, content: Iterable[Any]) -> None:
 
 
 def _read_hooks(tensor: Tensor, name: str) -> dict[int, Any]:
-    return dict(getattr(tensor, name) or {})
+    return dict(getattr(tensor, name) or ())
 
 
 def _write_hooks(tensor: Tensor, name: str, hooks: dict[int, Any]) -> None:

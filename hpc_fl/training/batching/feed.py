@@ -44,12 +44,18 @@ class TensorFeed:
 
     def plan(self, party: int) -> BatchPlan:
         """Return the party's batches in this round."""
+        steps = step_count(self.work, self.round_)
+        return plan_batches(steps, self._counts(party), [party], self.seed, self.round_)
+
+    def length(self, party: int) -> int:
+        """Return the number of steps of :meth:`plan`, without drawing their samples."""
+        return int(step_count(self.work, self.round_).total(self._counts(party), [party])[0])
+
+    def _counts(self, party: int) -> NDArray[np.int64]:
         count = self.store.samples(party)
         if self.store.sequential and count:  # Every step takes a full batch of the stream's next samples.
             count = self.work.steps.batch_size or count
-        return plan_batches(
-            step_count(self.work, self.round_), np.array([count]), [party], self.seed, self.round_
-        )
+        return np.array([count])
 
     def steps(self, party: int, plan: BatchPlan) -> Callable[[int], StepBatch]:
         """Return a function from a step to its samples. Call it once for each step, in order."""

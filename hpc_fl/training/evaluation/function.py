@@ -1,6 +1,6 @@
 """Calls the user's own evaluation function, and undoes what it does to the model and the generators."""
 
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -98,8 +98,8 @@ class EvaluationContext:
         return {} if self._parties is None else self._parties.buffers.mail.received(self.party)
 
     @cached_property
-    def training_batches(self) -> Batches | tuple[()]:
-        """A round of the party's training batches, to adapt the model. It is empty if ``party`` is None."""
+    def training_batches(self) -> Iterable[Any]:
+        """The party's :class:`Batches` of one round, to adapt the model. It is empty if ``party`` is None."""
         if self._parties is None or self.party is None:
             return ()
         return self._parties.training_batches(self.party)
@@ -139,7 +139,7 @@ class EvaluationBatches:
             yield (batch if self._device is None else batch.to(self._device)).as_collated()
 
 
-EvaluationFunction: TypeAlias = Callable[[nn.Module, EvaluationBatches, EvaluationContext], Mapping[str, Any]]
+EvaluationFunction: TypeAlias = Callable[[Any, EvaluationBatches, EvaluationContext], Mapping[str, Any]]
 """Returns the module's scores on the batches by name, with ``loss`` among them."""
 
 

@@ -109,8 +109,7 @@ class Batches:
         self._party = party
         self._before_step = before_step
         self._opened = opened
-        # A copy of the feed, so that asking for the plan does not touch the plans that a BatchFeed caches.
-        self._length = int(replace(feed).plan(party).steps[0])
+        self._length = feed.length(party)
         self._passes = 0
         self.taken = 0
         self.dataset: Sized = SampleCount(feed.store.samples(party))
@@ -141,7 +140,7 @@ class Batches:
                 yield batch if self._device is None else tuple(part.to(self._device) for part in batch)
 
 
-LocalFunction: TypeAlias = Callable[[nn.Module, Batches, LocalContext], Any]
+LocalFunction: TypeAlias = Callable[[Any, Batches, LocalContext], Any]
 """Trains the module in place, and returns None, its loss, or a dictionary of numbers."""
 
 
@@ -178,6 +177,7 @@ class FunctionExecutor(LoopExecutor):
         self._model.module.train()
         self._buffers.attributes.clear()
         self._untouched = ObjectState(self._model.module)
+        self._uncast = UncastTensors(self._model)
         self._constants = self._digests()
         yield from super().train(party_ids, received, round_, hook)
 
@@ -277,7 +277,6 @@ class FunctionExecutor(LoopExecutor):
     def _call(self, batches: Batches, context: LocalContext, received: Tensor) -> dict[str, float]:
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
-        uncast = UncastTensors(model)
         had_adapters = hasattr(model.module, "peft_config")  # PEFT sets it on a model that it changes.
         requires_grad = {name: self._parameters[name].requires_grad for name in self._frozen}
         for name in self._frozen:  # No update carries these, even if a callback has unfrozen them.
@@ -287,17 +286,17 @@ class FunctionExecutor(LoopExecutor):
                 metrics = _as_metrics(self._function(model.module, batches, context))
         except Exception:
             with suppress(Exception):  # The function's own error is the one to report.
-                self._collect(uncast)  # A repeated call needs the tensors in their places.
+                self._collect()  # A repeated call needs the tensors in their places.
             raise
         finally:
             # Undo any unfreezing of what is not exchanged, and drop the function's gradients.
-            for name, parameter in model.module.named_parameters():
+            after = dict(model.module.named_parameters())
+            for name, parameter in after.items():
                 if parameter.requires_grad and name in self._frozen:
                     self._buffers.unfrozen.add(name)
                 parameter.requires_grad_(requires_grad.get(name, parameter.requires_grad))
                 parameter.grad = None
 
-        after = dict(model.module.named_parameters())
         before = self._parameters
         if after.keys() > before.keys():
             raise ModelError(
@@ -319,8 +318,9 @@ class FunctionExecutor(LoopExecutor):
                 f"training.local: the function has replaced or removed {few(replaced)}. {advice}"
             )
         dtypes = {segment.name: after[segment.name].dtype for segment in model.segments}
-        self._collect(uncast)
-        if changed := sorted(name for name, _ in self._digests().items() - self._constants.items()):
+        self._collect()
+        digests = self._digests() if self._constants else {}
+        if changed := sorted(name for name, _ in digests.items() - self._constants.items()):
             raise ModelError(
                 f"training.local: the function has changed {few(changed)}, which the model treats as "
                 "constant and so is not exchanged. Build a parameter with requires_grad=True, give a buffer "
@@ -334,12 +334,12 @@ class FunctionExecutor(LoopExecutor):
             rounding.changed_shares[context.party] = changed_share(model, received, dtypes)
         return metrics
 
-    def _collect(self, uncast: UncastTensors) -> None:
+    def _collect(self) -> None:
         """Undo the function's casts and moves, and bring its weights and buffers into the flat buffer."""
         model = self._model
         # Lightning ends by moving the model to the CPU.
         has_moved = {param.device for param in self._parameters.values()} - {*model.devices}
-        uncast.restore()
+        self._uncast.restore()
         if has_moved:
             model.module.to(model.device)
         model.collect_parameters()
