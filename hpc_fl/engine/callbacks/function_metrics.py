@@ -76,7 +76,7 @@ class FunctionMetrics(Callback):
             means = {name: sum_ / size if size else nan for name, (sum_, size) in _sums(rank_sums).items()}
             loss = means.pop("loss", nan)
             if any(has_weights):
-                self._entries = {"train_loss": loss or nan}
+                self._entries = {"train_loss": loss}
             if means:
                 self._entries["train_metrics"] = means
 

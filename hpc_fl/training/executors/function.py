@@ -223,9 +223,7 @@ class FunctionExecutor(LoopExecutor):
             weight = self._checked_weight(context.weight)
             fault = self._post(party_id, context.send, weight)
             is_valid = not len(batches) or buffers.leave(party_id)
-            loss = metrics.setdefault("loss", metrics.get("train_loss", 0.0))
-            if fault or not is_valid:  # This excludes the party.
-                loss = nan
+            loss = nan if fault or not is_valid else metrics.get("loss", 0.0)  # NaN excludes the party.
         except BaseException:
             self._untouched.restore()
             if own_objects is not None:
@@ -368,9 +366,12 @@ def _as_metrics(returned: Any) -> dict[str, float]:
         named = {"loss": returned}
 
     try:
-        return as_numbers(named)
+        metrics = as_numbers(named)
     except TypeError, ValueError, RuntimeError:
         raise ModelError(
             f"training.local: the function returned {returned!r:.80}. Train the model in place, and return "
             "None, the loss, or a dictionary of numbers."
         ) from None
+    if "train_loss" in metrics:  # Flower's name for it.
+        metrics.setdefault("loss", metrics["train_loss"])
+    return metrics

@@ -188,7 +188,7 @@ def test_rounds_of_messages_alone_change_nothing_and_are_no_failures(tmp_path):
         fit(model, *next(iter(batches)))
         context.weight = 0
         context.send["party"] = context.party
-        return context.party
+        return context.party or None
 
     def counts(_model, messages, _context):
         return {"messages": len(messages)}
@@ -197,7 +197,7 @@ def test_rounds_of_messages_alone_change_nothing_and_are_no_failures(tmp_path):
     torch.testing.assert_close(result.model.state_dict(), mlp().state_dict(), rtol=0, atol=0)
     last = records_of(tmp_path)[-1]
     assert last["server_metrics"] == {"messages": PARTIES}
-    assert last["train_loss"] == pytest.approx(np.average(range(PARTIES), weights=SIZES))
+    assert last["train_loss"] == pytest.approx(np.average(range(1, PARTIES), weights=SIZES[1:]))
     assert "warning" not in (tmp_path / "events.jsonl").read_text()
 
 
