@@ -15,7 +15,7 @@ from typing import Any, Final
 from benchmarks import BenchmarkOptions
 from benchmarks.methods.job import METHODS, Job, Measurement, measure_all
 from benchmarks.netlab.workers import run_on_host
-from benchmarks.simulators.launch import _NO_TELEMETRY
+from benchmarks.simulators.launch import NO_TELEMETRY
 from hpc_fl.bench.processes import run_program, run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab.lab import NetLab
@@ -142,7 +142,7 @@ def measure_flower(python: str, fields: dict[str, Any]) -> Any:
     worker = module_command(run_worker.__module__)[1:]
     program = [python, *worker, f"{__name__}.in_flwr", "measure", json.dumps([fields])]
     with tempfile.TemporaryDirectory() as home:
-        return run_program(program, "Flower", variables=_VARIABLES | _NO_TELEMETRY | {"FLWR_HOME": home})
+        return run_program(program, "Flower", variables=_VARIABLES | NO_TELEMETRY | {"FLWR_HOME": home})
 
 
 def _fixed_costs(opts: BenchmarkOptions) -> Iterator[list[Record]]:

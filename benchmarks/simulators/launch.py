@@ -13,7 +13,7 @@ from hpc_fl.bench.processes import read_sizes
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
 PEERS: Final = "flwr", "pfl"
-_NO_TELEMETRY: Final = {
+NO_TELEMETRY: Final = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -43,7 +43,7 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
         elif workers > 1 and name == "pfl":
             command[1:1] = ["-m", "torch.distributed.run", f"--nproc-per-node={workers}"]
         layout = {"OMP_NUM_THREADS": str(threads), "WORKERS": str(workers), "FLWR_HOME": folder}
-        variables = environment() | _NO_TELEMETRY | layout | {"GLOO_SOCKET_IFNAME": "lo"}
+        variables = environment() | NO_TELEMETRY | layout | {"GLOO_SOCKET_IFNAME": "lo"}
         if name in PEERS:
             variables["GOMP_SPINCOUNT"] = "300000"  # OpenMP's default, which importing hpc_fl would lower
 
