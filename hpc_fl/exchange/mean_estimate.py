@@ -31,8 +31,7 @@ from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
 from hpc_fl.compression.rotation import random_flips
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.multidevice import parts_of
-from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.training.evaluation.measure import ring_bytes
+from hpc_fl.core.telemetry.ledger import Ledger, ring_bytes
 
 Message = NDArray[np.uint8]
 """Encoded blocks (M, _WIDTH): each has a bfloat16 scale and the packed signs."""

@@ -14,10 +14,9 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.scores import SCORE_SUMS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.multidevice import parts_of
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger, ring_bytes
 from hpc_fl.gossip import DenseMixer, Placement
 from hpc_fl.gossip.topology import MixingMatrix
-from hpc_fl.training.evaluation.measure import ring_bytes
 
 _WIDTH: Final = 13
 """The length of a sketch. It is prime, so that it seldom divides the width of a layer."""

@@ -118,6 +118,9 @@ class ReducedExchange(Exchange):
         """Return this round's reductions. A round without updates must not flush a paired residual."""
         if self._round_share:
             return dict(self.reductions)
+        _, _, parties = self._totals.sums.sum(0)
+        if parties:  # They all have the weight 0, so nothing would apply what the residuals release.
+            return {}
         return {name: reduction for name, reduction in self.reductions.items() if name not in self.paired}
 
     def _share_totals(self) -> float:

@@ -13,14 +13,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import MultiDeviceTensor, place_like
 from hpc_fl.core.state import PartyStates
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger, ring_bytes
 from hpc_fl.core.transfers import download_together, move_together
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore
@@ -200,10 +199,6 @@ class LocalBuffers:
             tensor.isfinite().all() or not before[name].isfinite().all() for name, tensor in floats.items()
         )
 
-    def enter_initial(self) -> None:
-        """Load the local state of a party that has never trained."""
-        self._load_flat(None)
-
     def enter_mean(self, transport: Transport) -> None:
         """Load the mean local state of all parties that have trained, with integers rounded.
 
@@ -218,9 +213,13 @@ class LocalBuffers:
             self._mean = mean
         self._load_flat(mean)
 
-    def keep_mean(self, *, keeps: bool) -> None:
-        """Say whether no party trains from now on, so that evaluations and checkpoints can share one mean."""
-        self._keeps_mean = keeps
+    def keep_mean(self) -> None:
+        """Let the server, evaluations and checkpoints share one mean, until :meth:`forget_mean`."""
+        self._keeps_mean = True
+
+    def forget_mean(self) -> None:
+        """Compute the mean in every call from now on, because parties are about to train."""
+        self._keeps_mean = False
         self._mean = None
 
     def _combine(self, transport: Transport) -> Tensor | None:
@@ -235,7 +234,7 @@ class LocalBuffers:
             if total[-1] > 0:  # No party trains a student, for example, so there is nothing to send.
                 declare(transport, LOCAL_STATE).allreduce(total[:-1])
             elements = len(total) if total[-1] > 0 else 1
-            self._ledger.add("measuring", dense_bytes(elements, transport.size, total.itemsize))
+            self._ledger.add("measuring", ring_bytes(elements * total.itemsize, transport.size))
         else:
             self.secure_sum(total, list(self._kept))
         return total[:-1] / total[-1] if total[-1] > 0 else None
@@ -284,6 +283,7 @@ class LocalBuffers:
 
     def restore(self, state: PartyStates) -> None:
         """Load a result of :meth:`state`. A tensor that a party lacks there gets its initial value."""
+        self.forget_mean()
         self._kept.clear()
         for party, buffers in state.items():
             missing = {name: tensor.clone() for name, tensor in self._initial.items() if name not in buffers}

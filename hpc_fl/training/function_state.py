@@ -31,6 +31,8 @@ def pack_state(
     devices: Sequence[torch.device],
     name: str = "training.local: context.state",
     lent: Lent | None = None,
+    *,
+    takes_tensor_keys: bool = False,
 ) -> dict[str, Tensor]:
     """Return host copies of the tensors in a nested state, and its other values as one tensor of JSON.
 
@@ -39,22 +41,19 @@ def pack_state(
         devices: The model's devices. A tensor on a later one is described with that device's position.
         name: How an error names the dictionary.
         lent: Tensors that are taken back without a copy, and are then removed from here.
+        takes_tensor_keys: Whether a key may be a tensor, whose copy equals no other key.
 
     Raises:
         ModelError: If the state is no dictionary, or holds an object that could only be pickled.
     """
     tensors: dict[str, Tensor] = {}
 
-    def refusal(value: object) -> ModelError:
-        of_dtype = f" of {value.dtype}" if isinstance(value, Tensor | np.ndarray) else ""
-        return ModelError(
-            f"{name} holds a {type(value).__name__}{of_dtype}. Store tensors, NumPy arrays of real numbers, "
-            "numbers and strings, also in lists and dictionaries, such as the state_dict() of an optimiser."
-        )
-
     def stored(tensor: Tensor, *, copy: bool) -> str:
         if tensor.dtype not in DTYPES:
-            raise refusal(tensor)
+            raise ModelError(
+                f"{name} holds a tensor of {tensor.dtype}, which no checkpoint takes. Store its bytes, "
+                "tensor.view(torch.uint8), or another dtype."
+            )
         number = str(len(tensors))
         tensors[number] = tensor.detach().to("cpu", copy=copy).contiguous()
         return number
@@ -80,11 +79,17 @@ def pack_state(
         if isinstance(value, Tensor):
             return describe_tensor(value)
         if isinstance(value, Mapping):
+            if not takes_tensor_keys and any(isinstance(key, Tensor) for key in value):
+                raise ModelError(f"{name} has a tensor as a key, which equals no other. Use key.item().")
             return ["dict", list(map(describe, value.items()))]
         if type(value) is np.ndarray and value.dtype.kind in "biuf" and value.itemsize <= 8:
             native = value.astype(value.dtype.newbyteorder("="), order="C")
             return ["array", stored(torch.from_numpy(native), copy=False)]
-        raise refusal(value)
+        of_dtype = f" of {value.dtype}" if isinstance(value, np.ndarray) else ""
+        raise ModelError(
+            f"{name} holds a {type(value).__name__}{of_dtype}. Store tensors, NumPy arrays of real numbers, "
+            "numbers and strings, also in lists and dictionaries, such as the state_dict() of an optimiser."
+        )
 
     if not isinstance(state, Mapping):
         raise ModelError(f"{name} is a {type(state).__name__}. Assign a dictionary, such as {{'x': value}}.")
@@ -140,14 +145,14 @@ def updated(old: State, new: State, dropped: State | None = None) -> dict[str, T
 
 def is_finite(packed: State) -> bool:
     """Return whether a packed dictionary holds neither NaN nor infinity."""
-    not_finite = list[str]()
-    json.loads(_text_of(packed), parse_constant=not_finite.append)
+    special_numbers = list[str]()
+    json.loads(_text_of(packed), parse_constant=special_numbers.append)
     for tensor in packed.values():
         # A finite sum proves finite terms, and takes no temporary of their size.
         may_fail = tensor.is_complex() or (tensor.is_floating_point() and not isfinite(tensor.sum().item()))
         if may_fail and not tensor.isfinite().all():
             return False
-    return not not_finite
+    return not special_numbers
 
 
 def packed_bytes(packed: State) -> int:
@@ -167,4 +172,4 @@ def _text_of(packed: State) -> bytes:
 def _items_of(packed: State) -> dict[str, Any]:
     """Return the description ``["tuple", [key, value]]`` of each entry, by the text of its key."""
     _, items = json.loads(_text_of(packed)) if packed else (None, [])
-    return {repr(item[1][0]): item for item in items}
+    return {repr(key): [kind, [key, value]] for kind, (key, value) in items}

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from hpc_fl.core.state import PartyStates, State
-from hpc_fl.errors import ModelError
 from hpc_fl.training.function_state import pack_state, unpack_state, updated
 
 
@@ -38,11 +37,8 @@ class Mail:
 
     def pack(self, message: Mapping[Any, Any], name: str) -> dict[str, Tensor]:
         """Return a packed copy of a message. Raise ModelError, which begins with ``name``, for a bad one."""
-        if isinstance(message, Mapping):
-            if not message:
-                return {}
-            if any(isinstance(key, Tensor) for key in message):
-                raise ModelError(f"{name} has a tensor as a key, which equals no other. Use key.item().")
+        if isinstance(message, Mapping) and not message:
+            return {}
         return pack_state(message, self.devices, name)
 
     def received(self, party: int | None) -> dict[Any, Any]:

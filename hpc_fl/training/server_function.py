@@ -7,11 +7,13 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.generators import restored_generators, seeded_numpy
 from hpc_fl.core.rng import key
+from hpc_fl.core.slots import bitwise_equal
 from hpc_fl.errors import ModelError, few
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.evaluation.function import undone
@@ -62,6 +64,13 @@ class IsolatedServer:
         """Return copies of the shared tensors in ``params`` (n,), with the module's dtypes."""
         return {name: _copy_of(segment, params) for name, segment in self._shared.items()}
 
+    def load(self, params: Tensor, transport: Transport) -> None:
+        """Load the global model ``params`` (n,), with the mean of the parties' local state (collective)."""
+        self._buffers.keep_mean()
+        with self._buffers.attributes.outside_parties():
+            self._model.load(params)
+            self._buffers.enter_mean(transport)
+
     def __call__(
         self,
         params: Tensor,
@@ -69,7 +78,7 @@ class IsolatedServer:
         context: ServerContext,
         collect: Callable[[], None],
     ) -> tuple[list[Segment], dict[str, float] | None]:
-        """Call the function, and write its changes into the global model ``params`` (n,).
+        """Call the function after :meth:`load`, and write its changes into the global model ``params``.
 
         ``collect`` runs while the module has the function's values, of which ``context`` may hold views.
 
@@ -81,37 +90,66 @@ class IsolatedServer:
         """
         model = self._model
         seed = key(self._seed, Stream.SERVER, context.round)
-        with self._buffers.attributes.outside_parties():
-            model.load(params)
-            self._buffers.enter_initial()  # The last party's local state would depend on the ranks.
-            with undone(model, "training.server"), restored_generators(), seeded_numpy(seed):
-                seed_generators(seed, model.devices)
-                with evaluation_mode(model.module), self._isolation.party(context.device):
-                    with torch.enable_grad(), model.casting(cache=False):
-                        metrics = _as_metrics(self._function(model.module, messages, context))
-                    collect()
-                model.collect_parameters()
-                model.collect_buffers()
-                changed = self._changed_segments(params)
-                for segment in changed:
-                    segment.of(params).copy_(segment.of(model.values))
+        personal = model.local_state()
+        forms = _forms(model.module)
+        with (
+            self._buffers.attributes.outside_parties(),
+            undone(model, "training.server"),
+            restored_generators(),
+            seeded_numpy(seed),
+        ):
+            seed_generators(seed, model.devices)
+            with evaluation_mode(model.module), self._isolation.party(context.device):
+                with torch.enable_grad(), model.casting(cache=False):
+                    metrics = _as_metrics(self._function(model.module, messages, context))
+                collect()
+            if replaced := sorted({name for name, _ in _forms(model.module).items() ^ forms.items()}):
+                raise ModelError(
+                    f"training.server: the function has replaced, cast or moved {few(replaced)}. Change the "
+                    "values of the model's parameters in place, for example with load_state_dict."
+                )
+            model.collect_parameters()
+            model.collect_buffers()
+            self._require_unchanged(personal)
+            changed = self._changed_segments(params)
+            for segment in changed:
+                segment.of(params).copy_(segment.of(model.values))
         return changed, metrics
+
+    def _require_unchanged(self, personal: Mapping[str, Tensor]) -> None:
+        """Raise ModelError for a change to the parties' own tensors. BatchNorm's counters may change."""
+        floats = {
+            name: tensor for name, tensor in self._model.local_state().items() if tensor.is_floating_point()
+        }
+        if names := [name for name, tensor in floats.items() if not bitwise_equal(tensor, personal[name])]:
+            raise ModelError(
+                f"training.server: the function has changed {few(names)}, of which each party has its own "
+                "(training.personal). Put the values into context.send, and load them in your local function."
+            )
 
     def _changed_segments(self, params: Tensor) -> list[Segment]:
         model = self._model
-        segments = (*model.segments, *model.buffer_segments)
-        changed = [segment for segment in segments if not segment.of(model.values).equal(segment.of(params))]
-        if personal := [segment.name for segment in changed if segment.name not in self._shared]:
-            raise ModelError(
-                f"training.server: the function has changed {few(personal)}, of which each party has its own "
-                "(training.personal). Put the values into context.send, and load them in your local function."
-            )
+        changed = []
+        for segment in self._shared.values():
+            before = segment.of(params)
+            if segment.start >= model.trainable:  # A buffer has come back from the module's dtype.
+                before = _copy_of(segment, params).to(params.dtype)
+            if not segment.of(model.values).equal(before):
+                changed.append(segment)
         if invalid := [segment.name for segment in changed if not segment.of(model.values).isfinite().all()]:
             raise ModelError(
                 f"training.server: the function has written NaN or infinity into {few(invalid)}. Check its "
                 "divisions, for example by the weight of a group that has no party in this round."
             )
         return changed
+
+
+def _forms(module: nn.Module) -> dict[str, tuple[object, ...]]:
+    """Return what must stay as it is of each parameter."""
+    return {
+        name: (id(parameter), parameter.shape, parameter.dtype, parameter.device)
+        for name, parameter in module.named_parameters()
+    }
 
 
 def _copy_of(segment: Segment, params: Tensor) -> Tensor:

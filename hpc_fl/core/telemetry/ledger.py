@@ -3,6 +3,8 @@
 import threading
 from typing import Final
 
+from hpc_fl.core.arithmetic import ceil_div
+
 REPLICATION: Final = "replication"
 """The ledger's kind for the bytes of commits."""
 RECOVERY: Final = "recovery"
@@ -57,3 +59,8 @@ class Ledger:
             recent = self._recent
             self._recent = {}
         return recent
+
+
+def ring_bytes(nbytes: int, ranks: int) -> int:
+    """Return the bytes that one rank sends in a ring allreduce of a buffer of ``nbytes``."""
+    return ceil_div(2 * (ranks - 1) * nbytes, ranks)

@@ -79,6 +79,7 @@ class ServerMessages(Callback):
         spans = self._run.spans
         ranks = self._transport.size
         with spans("communicate"):
+            self._server.load(self._params, self._transport)
             if self._is_root:
                 sent |= self._exchange({}, range(1, ranks))
             else:
@@ -111,7 +112,7 @@ class ServerMessages(Callback):
         return arrived
 
     def _serve(self, round_: int, senders: list[int], sent: PartyStates) -> tuple[State, PartyStates]:
-        """Call the function, and deliver to rank 0's parties. Return what is for all ranks, and the rest."""
+        """Call the function, and deliver to rank 0's parties. Return the broadcast, and the others' mail."""
         mail = self._mail
         devices = mail.devices
         sizes = {"up": sum(map(packed_bytes, sent.values())), "to_all": 0, "to_one": 0}

@@ -32,6 +32,7 @@ from hpc_fl.engine.rounds.registry import RoundState
 from hpc_fl.engine.rounds.rounds import Rounds, TrainedRound
 from hpc_fl.engine.rounds.selection import Selection
 from hpc_fl.engine.rounds.visits import Visits
+from hpc_fl.errors import ModelError
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift
@@ -41,6 +42,7 @@ from hpc_fl.training.context import Round, round_of, with_round
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
 from hpc_fl.training.evaluation.measure import loading_weights
 from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, starting_rows
+from hpc_fl.training.executors.function import LARGEST_WEIGHT
 from hpc_fl.training.hooks import chain_hooks
 from hpc_fl.training.optim import preserve_values
 
@@ -229,6 +231,11 @@ class GlobalModelRounds(Rounds):
         if self.visits is not None:
             self.visits.end(plan.cohort, self._hosted, self._party_state)
         self.local_models.arrived(mixed.buffers["update"])
+        if self.takes_weights and 0 < mixed.weight < 1 / LARGEST_WEIGHT:
+            raise ModelError(
+                f"training.local: the parties' context.weight adds up to less than {1 / LARGEST_WEIGHT:g} in "
+                f"round {plan.number + 1}, which float32 cannot average by. Scale all weights up."
+            )
         if not mixed.changes and self.takes_weights and self.samples[list(mixed.counted)].any():
             return replace(mixed, is_weightless=True)
         return mixed

@@ -194,7 +194,7 @@ class Checkpointer:
             self.best.hold(draft)
 
     def _should_hold(self, snapshot: Snapshot) -> bool:
-        """Return whether the snapshot is to wait in memory. Print a note the first time that room lacks."""
+        """Return whether the snapshot is to wait in memory. Print one note if the host has no room."""
         nbytes = _nbytes(snapshot.model) + _nbytes(party_tensors(snapshot))
         needed = BEST_ROUND_ROOM * nbytes
         if nbytes <= _COPIED_BYTES:

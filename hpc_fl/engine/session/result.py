@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from shlex import quote
 
@@ -18,6 +18,9 @@ class Result:
     """The result of a run, on every rank.
 
     Attributes:
+        model: The whole trained module. If it was split over devices or ranks, it is on the CPU, as a private
+            memory map of the last checkpoint that takes memory only where it is used. If the run has shared
+            nothing, reading it raises ModelError.
         outcome: How the run ended, and its scores.
         run_dir: The run's folder, or None if none was kept.
         student: The distilled model, if one was configured.
@@ -26,30 +29,12 @@ class Result:
         rank: This process's rank in the run, so that a script can let rank 0 alone write or print.
     """
 
-    _model: nn.Module | None
+    model: nn.Module = field(repr=False)
     outcome: Outcome
     run_dir: Path | None
     student: nn.Module | None = None
     site_report: Path | None = None
     rank: int = 0
-
-    @property
-    def model(self) -> nn.Module:
-        """The whole trained module.
-
-        If it was split over devices or ranks, it is on the CPU, as a private memory map of the last
-        checkpoint that takes memory only where it is used.
-
-        Raises:
-            ModelError: If the run has shared nothing, so that each party has a model of its own.
-        """
-        if self._model is None:
-            raise ModelError(
-                "the run has no global model, because training.personal covers every parameter. Export a "
-                f"party's model with: hpc-fl export {quote(str(self.run_dir))} --party 0 -o party.pt, and "
-                "load it with model.load_state_dict(torch.load('party.pt'))."
-            )
-        return self._model
 
     @property
     def accuracy(self) -> float | None:
@@ -78,3 +63,20 @@ class Result:
         They come from a sample of the test set if ``outcome.scores.sampled`` has "own_metrics".
         """
         return {} if self.outcome.scores is None else dict(self.outcome.scores.own_metrics or {})
+
+
+class ResultWithoutModel(Result):
+    """The result of a run that has shared nothing, so that each party has a model of its own."""
+
+    @property
+    def model(self) -> nn.Module:
+        """Raise ModelError, with the command that exports a party's model."""
+        raise ModelError(
+            "the run has no global model, because training.personal covers every parameter. Export a "
+            f"party's model with: hpc-fl export {quote(str(self.run_dir))} --party 0 -o party.pt, and "
+            "load it with model.load_state_dict(torch.load('party.pt'))."
+        )
+
+    @model.setter
+    def model(self, _: nn.Module) -> None:
+        """Drop the module that the constructor is given."""

@@ -85,7 +85,7 @@ from hpc_fl.engine.session.files import (
 )
 from hpc_fl.engine.session.folder_checks import require_no_loss
 from hpc_fl.engine.session.recovery import ElasticSession, Recovery
-from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.result import Result, ResultWithoutModel
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.engine.session.student import Student
 from hpc_fl.engine.session.worker import opens_same_data
@@ -272,9 +272,10 @@ class Session:
             print_and_log(__name__, logging.WARNING, f"warning: no report: {error}")
         if outcome.failure is not None:
             raise HpcFlError(outcome.failure)
-        model = None if self.context.shares_nothing else without_fast_layout(self.federation.module)
+        model = without_fast_layout(self.federation.module)
         student = None if self._student is None else without_fast_layout(self._student.model.module)
-        return Result(model, outcome, self._folder.path, student, own_report, transport.rank)
+        kind = ResultWithoutModel if self.context.shares_nothing else Result
+        return kind(model, outcome, self._folder.path, student, own_report, transport.rank)
 
     def _hand_over(self) -> None:
         """Remove the last party's attributes, and note what callbacks have frozen, for the next session."""

@@ -146,10 +146,11 @@ class ObjectState:
         entries = self._dictionaries.values()
         self._empty = [live for _, live, saved in entries if not saved]
         self._filled = [live for _, live, saved in entries if saved]
-        self._contents = _contents_of([saved for _, _, saved in entries if saved])
+        self._lengths, self._contents = _contents_of([saved for _, _, saved in entries if saved])
 
     def _changed_dictionaries(self) -> Iterator[tuple[str, _Dictionary]]:
-        if any(self._empty) or not _same_contents(_contents_of(self._filled), self._contents):
+        lengths, contents = _contents_of(self._filled)
+        if any(self._empty) or lengths != self._lengths or not _same_elements(contents, self._contents):
             for path, entry in self._dictionaries.items():
                 if not _same_items(entry.live, entry.saved):
                     yield path, entry
@@ -457,10 +458,6 @@ def _contents_of(dictionaries: list[dict[Any, Any]]) -> tuple[list[int], list[ob
     """Return the dictionaries' lengths, and all their keys followed by all their values."""
     keys_and_values = chain(dictionaries, map(methodcaller("values"), dictionaries))
     return list(map(len, dictionaries)), list(chain.from_iterable(keys_and_values))
-
-
-def _same_contents(first: tuple[list[int], list[object]], second: tuple[list[int], list[object]]) -> bool:
-    return first[0] == second[0] and _same_elements(first[1], second[1])
 
 
 def _same_bytes(first: np.ndarray[Any, Any], second: np.ndarray[Any, Any]) -> bool:

@@ -17,7 +17,7 @@ from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of, read_output
 from hpc_fl.core.rng import GLOBAL_GENERATORS
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger, ring_bytes
 from hpc_fl.core.transfers import download_together
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array, Source
@@ -398,11 +398,6 @@ class Measure:
         transport.broadcast(tails)
         self._ledger.add("control", message.nbytes if transport.rank else (transport.size - 1) * tails.nbytes)
         return tails
-
-
-def ring_bytes(nbytes: int, ranks: int) -> int:
-    """Return the bytes that one rank sends in a ring allreduce of a buffer of ``nbytes``."""
-    return ceil_div(2 * (ranks - 1) * nbytes, ranks)
 
 
 @contextmanager

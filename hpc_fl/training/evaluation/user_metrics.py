@@ -27,9 +27,9 @@ from hpc_fl.comm.gate.kinds.scores import METRIC_RESULTS, METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.signatures import signature
-from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger, ring_bytes
 from hpc_fl.errors import ConfigError, EvaluationError
-from hpc_fl.training.evaluation.measure import Sum, ring_bytes
+from hpc_fl.training.evaluation.measure import Sum
 from hpc_fl.training.evaluation.nan_metrics import NanMetrics
 from hpc_fl.training.objectives.losses import IGNORED
 from hpc_fl.training.objectives.target_shapes import is_column, metric_target_shape

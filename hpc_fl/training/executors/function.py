@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import isfinite, nan
-from typing import Any, Literal, TypeAlias
+from math import inf, isfinite, nan
+from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 import torch
@@ -30,6 +30,10 @@ from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.rounding import changed_share
 from hpc_fl.training.seeding import Stream
 from hpc_fl.training.stopped_calls import repeated_after_stop
+
+LARGEST_WEIGHT: Final = 1e20
+"""The exchange scales by float32 ratios of weights, so a round's total must also be at least the inverse."""
+_LEAST_FLOAT32: Final = torch.finfo(torch.float32).tiny
 
 
 @dataclass(slots=True)
@@ -219,7 +223,7 @@ class FunctionExecutor(LoopExecutor):
                 not isinstance(context.state, dict) or context.state or party_id in buffers.function_state
             )
             # These may hold views of the weights, which are about to be overwritten with the update.
-            packed = pack_state(context.state, mail.devices) if has_state else None
+            packed = pack_state(context.state, mail.devices, takes_tensor_keys=True) if has_state else None
             weight = self._checked_weight(context.weight)
             fault = self._post(party_id, context.send, weight)
             is_valid = not len(batches) or buffers.leave(party_id)
@@ -252,14 +256,16 @@ class FunctionExecutor(LoopExecutor):
                 "of the two."
             )
         with suppress(TypeError, ValueError, RuntimeError):
-            number = float(torch.as_tensor(weight, dtype=torch.float32).detach())
-            if not number < 0:
+            number = float(torch.as_tensor(weight, dtype=torch.float64).detach())
+            if not (number < 0 or LARGEST_WEIGHT < number < inf):
                 mail.has_weights = True
-                return number
-        raise ModelError(f"training.local: context.weight is {weight!r:.60}. Set a number of at least 0.")
+                return max(number, _LEAST_FLOAT32) if number > 0 else number  # 0 would mean no update.
+        raise ModelError(
+            f"training.local: context.weight is {weight!r:.60}. Set a number from 0 to {LARGEST_WEIGHT:g}."
+        )
 
     def _post(self, party_id: int, send: dict[Any, Any], weight: float | None) -> str | None:
-        """Take the party's message. Return why the party is left out, or None if it is not."""
+        """Take the party's message. Return why the party is excluded, or None if it is not."""
         mail = self._buffers.mail
         if message := mail.pack(send, "training.local: context.send"):
             if not mail.has_server:

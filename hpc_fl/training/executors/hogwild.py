@@ -88,7 +88,7 @@ class HogwildExecutor(LoopExecutor):
                 total[1] += 1 - lacks_labels(work.loss, batch)
             return total
 
-        total = _sum_over_threads(take_steps)
+        loss_sum, labelled_steps = _sum_over_threads(take_steps)[:, None]
         if hook is not None:
             hook.end(ids, params, start)
 
@@ -97,7 +97,7 @@ class HogwildExecutor(LoopExecutor):
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)
-        loss = mean_over_steps(total[:1], total[1]).float()
+        loss = mean_over_steps(loss_sum, labelled_steps).float()
         if not valid:
             loss.fill_(torch.nan)
         samples = self._weight(feed.store, party_id)

@@ -205,7 +205,7 @@ def lacks_labels(loss: Loss, samples: StepBatch) -> Tensor | int:
         shares = None if targets is None else loss.shares(targets)
         if shares is None:
             return 0
-        lacks = lacks * ~shares.any()
+        lacks = (~shares.any()).int() & lacks
     return lacks
 
 

@@ -175,3 +175,19 @@ def test_a_batch_without_a_label_is_no_part_of_the_training_loss(form, executor,
     train(FORMS[form](Y.masked_fill(IS_IGNORED, -100)), tmp_path, *settings, "training.optimizer.lr=1e-9")
     expected = nn.functional.cross_entropy(linear()(X[~IS_IGNORED]), Y[~IS_IGNORED]).item()
     assert json.loads((tmp_path / "metrics.jsonl").read_text())["train_loss"] == pytest.approx(expected, 1e-5)
+
+
+@pytest.mark.parametrize("label", [-100, -1])
+@pytest.mark.parametrize("evaluate", [None, lambda *_: {"loss": 1}], ids=["built-in", "function"])
+def test_a_local_function_is_weighted_by_the_labelled_rows_with_any_evaluation(evaluate, label, tmp_path):
+    def local(model, batches, context):
+        x, y = next(iter(batches))
+        nn.functional.cross_entropy(model(x), y, ignore_index=label).backward()
+        context.optimizer(model.parameters()).step()
+
+    data = FORMS["named parties"](Y.masked_fill(IS_IGNORED, label))
+    settings = [] if label == -100 else [f"training.ignore_label={label}"]
+    found = train(data, tmp_path / "own", *settings, local=local, evaluate=evaluate)
+    torch.testing.assert_close(
+        found.model.state_dict(), train(data, tmp_path / "loop", *settings).model.state_dict()
+    )

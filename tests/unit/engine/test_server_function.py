@@ -1,10 +1,12 @@
 """Messages, weights and a server function, on any number of ranks and after a resume."""
 
+from copy import deepcopy
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from support import jobs
 from support.dying_ranks import DEAD, Death, train_with_deaths
 from support.methods import (
@@ -138,6 +140,50 @@ def test_what_the_server_keeps_and_sends_of_the_model_are_copies(tmp_path):
 
     train(tmp_path, "rounds=3", ranks=2, local=compares, server=keeps)
     assert kept == [True] * 6
+
+
+def test_the_server_gets_the_mean_of_personal_layers_also_if_a_resume_builds_others(tmp_path):
+    def other_start():
+        model = mlp(nn.BatchNorm1d(2))
+        nn.init.normal_(model[2].bias)
+        return model
+
+    def trains(model, batches, _context):
+        return fit(model, *next(iter(batches)))
+
+    def reads(model, _messages, _context):
+        return {"bias": model[2].bias[0]}
+
+    arguments = {"ranks": 2, "local": trains, "server": reads, "resume": True}
+    for rounds, start in ((1, other_start()), (2, other_start())):
+        arguments["model"] = partial(deepcopy, start)
+        result = train(tmp_path, "training.personal=['2.*']", f"rounds={rounds}", **arguments)
+        last = records_of(tmp_path)[-1]
+        assert last["server_metrics"]["bias"] == result.model[2].bias[0].item() != start[2].bias[0].item()
+        assert last["message_bytes"]["model"] == 0
+
+
+def test_a_round_of_messages_alone_leaves_the_residuals_of_a_codec_as_they_are(tmp_path):
+    def trains_once(model, batches, context):
+        context.weight = int(context.round == 0)
+        return fit(model, *next(iter(batches)))
+
+    train(
+        tmp_path,
+        "exchange.codec=onebit",
+        "exchange.exact=[]",
+        "checkpoint.every=1",
+        ranks=2,
+        local=trains_once,
+    )
+    first, second = (
+        load_file(folder / "parties-0000.safetensors")
+        for folder in sorted(tmp_path.glob("checkpoints/round-*"))
+    )
+    assert any(
+        tensor.any() for name, tensor in first.items() if "exchange" in name and tensor.is_floating_point()
+    )
+    torch.testing.assert_close(second, first, rtol=0, atol=0)
 
 
 def test_the_servers_draws_depend_on_the_round_alone(tmp_path):
@@ -369,6 +415,15 @@ def sets(**values):
         ({"local": sets(send={"x": mlp()}), "server": ignore}, "context.send holds a Sequential"),
         ({"local": sets(send={torch.tensor(1): 1}), "server": ignore}, "a tensor as a key"),
         ({"local": sets(state={"x": np.array(["a"])})}, "holds a ndarray of <U1"),
+        ({"local": sets(send={"x": {torch.tensor(1): 1}}), "server": ignore}, "a tensor as a key"),
+        ({"local": sets(state={"x": torch.ones(1).to(torch.float8_e5m2)})}, r"view\(torch.uint8\)"),
+        ({"local": sets(weight=1e38)}, "Set a number from 0 to"),
+        ({"local": sets(weight=1e-50)}, "adds up to less than"),
+        (
+            {"local": ignore, "server": lambda model, *_: setattr(model, "2", nn.Linear(5, 2))},
+            "replaced, cast",
+        ),
+        ({"local": ignore, "server": lambda model, *_: {"layers": len(model.double())}}, "replaced, cast"),
         ({"local": sets(weight=-1)}, "context.weight is -1"),
         ({"local": sets(weight="3")}, "context.weight is '3'"),
         ({"local": ignore, "server": sets(send_to={"p9": {"x": 1}})}, "'p9', which is no party.*p0, p1"),

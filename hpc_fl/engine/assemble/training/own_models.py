@@ -88,7 +88,7 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
     if context.shares_nothing:
         shared = " on the shared test set (evaluate.holdout gives each party its own)"
         yield (
-            "nothing is shared, so the run has no global model, and its scores are those of the parties' own"
+            "nothing is shared, so there is no global model, and the scores are those of the parties' models"
             + (shared if test is not None and test.shared else "")
         )
         return

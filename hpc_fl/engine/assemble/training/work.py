@@ -28,6 +28,7 @@ from hpc_fl.engine.plan.training.loss import (
     balanced,
     check_shift,
     check_targets,
+    counting_labelled_rows,
     make_loss,
     with_ignored_rows,
 )
@@ -72,8 +73,8 @@ def make_work(
     _require_same_call(trial, transport)
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
     loss = built.loss or make_loss(config, parties.dataset, trial)
-    if config.calls_model and parties.stores is not None and parties.stores.ignores_rows:
-        loss = with_ignored_rows(loss, trial)
+    if parties.stores is not None and parties.stores.ignores_rows:
+        loss = with_ignored_rows(loss, trial) if config.calls_model else counting_labelled_rows(config)
     if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
         raise ConfigError(
             f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "

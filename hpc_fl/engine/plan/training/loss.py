@@ -120,6 +120,15 @@ def with_ignored_rows(loss: Loss, trial: TrialResult) -> Loss:
     return loss
 
 
+def counting_labelled_rows(config: Config) -> Loss:
+    """Return the loss of a run that never calls the model. It only keeps ignored rows out of the weights."""
+    label = config.training.ignore_label
+    loss = ignoring(OwnLoss("cross_entropy"), IGNORED if label is None else label)
+    loss.ignores_rows = True
+    standard_loss(loss).ignores_rows = True
+    return loss
+
+
 def _has_class_scores(loss: Loss, trial: TrialResult) -> bool:
     return loss.classifies and bool(class_dims(trial.outputs, trial.targets)) and not isinstance(loss, Hinge)
 
