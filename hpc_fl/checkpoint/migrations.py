@@ -362,11 +362,13 @@ class From15(Migration):
 
 
 class From16(Migration):
-    """Upgrade from format 16, which had no server function."""
+    """Upgrade from format 16, which had no server function and no column of parties in a table."""
 
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree.get("training"), server=None)
+        if isinstance(data := tree.get("data"), dict) and data.get("name") == "files":
+            _add_missing(data, party=None)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (

@@ -1,5 +1,6 @@
 """Commands that inspect the installation, a configuration or finished runs."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -20,6 +21,7 @@ BASELINE = "A run or sweep. No row's accuracy may be more than --tolerance below
 RANKS = "The number of ranks of the run, among which the parties are divided; default: the fewest possible."
 SUMMARY = "Write the table to this file: .csv, .md (Markdown) or .tex (LaTeX). Repeatable."
 CURVES = "Write one line per run and round to this CSV file."
+ROUND = "The round whose scores are compared. The best one follows each run's evaluate.monitor."
 BY = "Also split rows by comm.threads or training.executor, which may be auto-selected. Repeatable."
 
 
@@ -81,6 +83,7 @@ def compare(
         float, typer.Option("--tolerance", min=0, help="The accuracy that --baseline allows a row to lose.")
     ] = 0.005,
     by: Annotated[list[str] | None, typer.Option("--by", help=BY)] = None,
+    round_: Annotated[str, typer.Option("--round", metavar="last|best", help=ROUND)] = "last",
 ) -> None:
     """Compare runs in a table or a plot.
 
@@ -91,16 +94,19 @@ def compare(
     from hpc_fl.engine.report import comparison, table_files
     from hpc_fl.engine.report.groups import read_groups, unfinished, warned, without_rounds
 
+    if round_ not in ("last", "best"):
+        raise ConfigError(f"--round: got {round_!r}, expected last or best")
+    read = partial(read_groups, by=by or [], best=round_ == "best")
     summaries = summary or []
     for path in summaries:
         if path.suffix.lower() not in table_files.SUMMARY_SUFFIXES:
             raise ConfigError(f"--summary: got {path}, expected a name that ends in .csv, .md or .tex")
     outputs = [("--csv", csv), ("--output", output), ("--curves", curves)]
     _require_outputs([*outputs, *(("--summary", path) for path in summaries)])
-    groups = read_groups(runs, by or [])
+    groups = read(runs)
     requirements = [comparison.Requirement.parse(text, groups) for text in require or []]
     if baseline is not None:
-        requirements.append(comparison.baseline_requirement(read_groups([baseline], by or []), tolerance))
+        requirements.append(comparison.baseline_requirement(read([baseline]), tolerance))
 
     console = terminal()
     console.print(comparison.table(groups, to, console))

@@ -155,7 +155,8 @@ class Files(DataSection):
     train: Text | None = None
     """The training files, as a path or glob pattern such as ``/data/site/*.csv``.
 
-    Each file is one party. Required, except under ``data.local`` on a rank that leads without data.
+    Each file is one party, unless ``data.party`` divides it. Required, except under ``data.local`` on a rank
+    that leads without data.
     """
     test: Text | None = None
     """Files with a shared test set, identical on all ranks."""
@@ -179,6 +180,8 @@ class Files(DataSection):
     """
     site: Text | None = None
     """The party's name. Null means the file name. With several files it is a prefix of their names."""
+    party: _Name | None = None
+    """The column whose values are the parties, as if each value had a file of its own. It is no feature."""
     decimal: Literal[".", ","] | None = None
     """The decimal separator in text files. Null infers it from the cells."""
     prepare: Literal["auto", "none"] | None = None
@@ -344,9 +347,15 @@ def names_parties(section: Any) -> bool:
 
 
 def counts_parties(config: Section) -> bool:
-    """Return whether a run's parties are those that its data name, whatever ``parties`` says."""
+    """Return whether a run's data or its partition file name its parties, whatever ``parties`` says."""
     run: Any = config
-    return names_parties(run.data) and run.partition.name == "natural"
+    is_natural = names_parties(run.data) and run.partition.name == "natural"
+    return is_natural or isinstance(run.partition, PartitionFile)
+
+
+def has_party_column(data: DataSection) -> bool:
+    """Return whether a column divides the user's table into parties."""
+    return isinstance(data, Files) and data.party is not None
 
 
 class CustomData(Custom, DataSection):
@@ -433,6 +442,14 @@ class Quantity(Named):
         return self
 
 
+class PartitionFile(Named):
+    """A file gives each party's samples, and so decides the number of parties and their names."""
+
+    name: Literal["file"] = "file"
+    path: Path
+    """A JSON object from names to lists of indices into the training samples, or a list of such lists."""
+
+
 _Shuffle: Final = Named.plain("shuffle", "Equal parts of the shuffled samples (IID).")
 
 if TYPE_CHECKING:
@@ -444,6 +461,7 @@ else:
         Dirichlet,
         ShardsSection,
         Quantity,
+        PartitionFile,
         _Shuffle,
         Named.plain("natural", "One party for each group in the data, such as a writer or a patient."),
         Named.plain("features", "Every party has all samples, but only some of the features."),

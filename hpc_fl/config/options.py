@@ -96,7 +96,7 @@ MODEL_PARALLELISM: Final = keys("parallel", "stages party_ranks")
 LOCAL_FUNCTION: Final = "training.local"
 SERVER_FUNCTION: Final = "training.server"
 """Whatever declares this option also takes the ``context.weight`` of a local function, which has no key."""
-REPEATED_SAMPLES: Final = choices("partition", "sample features") | {"data.augment"}
+REPEATED_SAMPLES: Final = choices("partition", "sample features file") | {"data.augment"}
 
 # Cohorts and timing.
 DRAWN_COHORTS: Final = choices("cohort", "all uniform weighted poisson fixed")

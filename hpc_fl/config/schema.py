@@ -41,14 +41,18 @@ class Evaluate(Section):
     (``party_scores_on`` says which), and score the parties' own models.
     """
     holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """The share of each party's samples that it holds out as its own test set. Null holds out none."""
+    """The share of each party's samples that it holds out as its own test set. Null holds out none.
+
+    The global model's scores on these samples are ``validation_loss`` and ``validation_accuracy``.
+    """
     metrics: dict[str, FunctionName] = Field(default_factory=dict)
     """Further evaluation metrics by name, each a ``module:function``."""
     monitor: Text | None = None
     """The score that decides the best round, ``stop.patience`` and ``stop.score``: ``accuracy``, ``loss``,
     ``auroc`` (for a table with two classes under ``data.prepare=auto``) or the name of a metric. With
-    ``own_`` before it, the score is that of the parties' own models. Null means the accuracy, or the loss for
-    a task without one. A personalised run without noise then monitors the own models.
+    ``own_`` before it, the score is that of the parties' own models. ``validation_accuracy`` and
+    ``validation_loss`` need ``evaluate.holdout``. Null means the accuracy, or the loss for a task without
+    one. A personalised run without noise then monitors the own models.
     """
     mode: Literal["max", "min"] | None = None
     """Whether the monitored score is better when higher or lower.

@@ -95,7 +95,9 @@ _OWN: Final = (
     | keys("comm", "key interface")
     | keys("telemetry", "audit tensorboard mlflow wandb")
 )
-_FILES: Final = keys("data", "test root path tokenizer") | {"exchange.topology.path", "simulate.trace"}
+_FILES: Final = frozenset(
+    {"exchange.topology.path", "simulate.trace", "partition.path", *keys("data", "test root path tokenizer")}
+)
 
 SCOPES: Final[Mapping[str, Scope]] = {
     **dict.fromkeys(_SHARED, Scope.SHARED),

@@ -138,6 +138,7 @@ class LocalData:
         plain: Set for tables of numbers that the run may still standardise (see
             :class:`~hpc_fl.tables.preprocessing.plain.PlainTables`).
         repeated_identifier: The refusal of a new run, if a split by row would divide a person's rows.
+        private_names: The parties' real names, in order, if ``parties`` and ``notes`` only number them.
     """
 
     name: str
@@ -154,6 +155,7 @@ class LocalData:
     files: int = 0
     plain: Any = field(default=None, compare=False, repr=False)
     repeated_identifier: str = ""
+    private_names: tuple[str, ...] = field(default=(), repr=False)
 
 
 def with_parties_loaded(local_data: LocalData) -> LocalData:

@@ -27,10 +27,12 @@ class Partition:
         rows: Each party's sample indices, as ascending int64 arrays.
         columns: In a partition by features, each party's ascending indices into a flattened sample. Its other
             features are zero. None otherwise.
+        names: The parties' names by id, if the partition gives them any.
     """
 
     rows: Rows
     columns: Sequence[Int64Array] | None = None
+    names: tuple[str, ...] = ()
 
     @property
     def parties(self) -> int:

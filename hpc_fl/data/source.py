@@ -380,6 +380,7 @@ class Dataset:
         held_out_files: The files that were given for training, and that are held out whole for testing.
         test_overlap: Says how the held-out samples overlap the training samples, and what to do, if they do.
         groups_are_sites: Whether the user has named each group, so that a number means a name before an id.
+        reordered: Says why the training samples lack their source's indices, and what to do, if they do.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -401,6 +402,7 @@ class Dataset:
     held_out_files: tuple[str, ...] = field(default=(), compare=False, repr=False)
     test_overlap: str = field(default="", compare=False, repr=False)
     groups_are_sites: bool = field(default=False, compare=False, repr=False)
+    reordered: str = field(default="", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)

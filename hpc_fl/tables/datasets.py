@@ -11,10 +11,12 @@ from hpc_fl.data.splits.split import SplitRule
 from hpc_fl.errors import DataError
 from hpc_fl.tables.array_files import npz, unlabelled
 from hpc_fl.tables.file_reader import FileReader
+from hpc_fl.tables.party_column import PartyColumn
 from hpc_fl.tables.preprocessing.column_rules import ColumnRules, Values
 from hpc_fl.tables.preprocessing.declared import Categories, Ranges, declared_preprocessor
 from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.readers.names import column_key
+from hpc_fl.tables.readers.parts import TableFile, TablePart
 from hpc_fl.tables.site_files import SiteFiles
 from hpc_fl.tables.vertical_table import VerticalTable
 
@@ -44,6 +46,7 @@ def files(
     task: Literal["classification", "regression"] = "classification",
     holdout: float | None = None,
     site: str | None = None,
+    party: str | None = None,
     decimal: Literal[".", ","] | None = None,
     grows: bool = False,
     prepare: Literal["auto", "none"] | None = "none",
@@ -62,6 +65,7 @@ def files(
     encoding: str | None = None,
     began: FirstReading | None = None,
     splits_again: bool = False,
+    hides_parties: bool = False,
 ) -> LocalData:
     """Make a party of each file that matches ``train``, named after the file.
 
@@ -73,6 +77,8 @@ def files(
         task: Whether the targets are classes or numbers.
         holdout: The share of each file that its party holds out. By default a fifth, or none with ``test``.
         site: The party's name. With several files, a prefix of their names.
+        party: The column whose values are the parties, as if each value had a file of its own. It is never a
+            feature, and ``train`` must match one table.
         decimal: The decimal mark. By default the cells decide.
         grows: Rows may be added later, and no row may then move between training and test samples.
         prepare: "auto" has all sites fit a preprocessing for text, dates and missing values together (see
@@ -98,6 +104,7 @@ def files(
         encoding: The encoding of the text files that are not UTF-8, such as "cp1252" or "utf-16".
         began: For a resumed run, how it read the files at first.
         splits_again: Whether the run also holds out some of each party's training rows.
+        hides_parties: Number the values of ``party``, so that no note names them.
 
     Returns:
         The parties' samples, with notes on what was assumed to read them.
@@ -111,6 +118,12 @@ def files(
         ```
     """
     targets = [target] if isinstance(target, str) else [*target]
+    if party is not None:
+        if column_key(party) in map(column_key, [*targets, *features]):
+            raise DataError(
+                f"data.party: {party!r} names the parties. Remove it from data.target and data.features"
+            )
+        exclude = [name for name in exclude if column_key(name) != column_key(party)]
     rules = ColumnRules.of(
         exclude=exclude, missing=missing, categorical=categorical, positive=positive, columns=columns
     )
@@ -138,13 +151,23 @@ def files(
     default_share = 0.0 if test_paths else _HOLDOUT
     share = default_share if holdout is None else holdout
     legacy = began is not None and began.legacy
-    site_files = SiteFiles(train_paths, test_paths, site, share, split, grows, subject, legacy, splits_again)
+    party_files: Sequence[TableFile] = train_paths
+    shared: Sequence[TableFile] = test_paths
+    private_names: tuple[str, ...] = ()
+    if party is not None:
+        column = PartyColumn(party, targets[0], rules.options())
+        party_files = parts = column.parts(train_paths)
+        if hides_parties:
+            private_names = tuple(part.party if site is None else f"{site}/{part.party}" for part in parts)
+            party_files = [replace(part, party=f"party {number}") for number, part in enumerate(parts)]
+        shared = [column.removed_from(path) for path in test_paths]
+    site_files = SiteFiles(party_files, shared, site, share, split, grows, subject, legacy, splits_again)
     reader = FileReader(site_files, targets, features, task, decimal, rules, least, began)
     if recipe is not None:
-        return replace(reader.declared(recipe), files=len(train_paths))
+        return replace(reader.declared(recipe), files=len(party_files), private_names=private_names)
     _check_combination(reader, prepare, id, classes)
     data = _as_numbers_or_unprepared(reader, prepare, classes) if id is None else _aligned_by(id, reader)
-    return replace(data, files=len(train_paths))
+    return replace(data, files=len(party_files), private_names=private_names)
 
 
 def _without_subject(features: Sequence[str], targets: Sequence[str], subject: str | None) -> Sequence[str]:
@@ -176,6 +199,8 @@ def _check_combination(reader: FileReader, prepare: str | None, id_: str | None,
 def _aligned_by(id_: str, reader: FileReader) -> LocalData:
     """Return a site's table for a vertical run, which is read when the sites align their rows."""
     [(path, name)] = reader.files.party_names.items()
+    if isinstance(path, TablePart):
+        raise DataError("data.party: with data.id, each site has one table. Remove data.party")
 
     @cache
     def read() -> VerticalTable:

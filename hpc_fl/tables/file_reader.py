@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -29,6 +28,7 @@ from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task, as_preprocessor
 from hpc_fl.tables.readers import RawTable, Table
 from hpc_fl.tables.readers.names import ALL, column_key
+from hpc_fl.tables.readers.parts import TableFile, TablePart
 from hpc_fl.tables.readers.raw import KnownType, RawColumn
 from hpc_fl.tables.site_files import SiteFiles
 
@@ -145,7 +145,7 @@ class FileReader:
     def _read_for(self, recipe: Preprocessor) -> RawSiteTables:
         return replace(self, began=FirstReading(recipe)).unprepared()
 
-    def _open(self, path: Path, recipe: Preprocessor | None) -> RawTable:
+    def _open(self, path: TableFile, recipe: Preprocessor | None) -> RawTable:
         """Read a table, with the types of columns that a stored preprocessing expects."""
         subject = self.files.subject
         legacy = self.files.legacy
@@ -158,17 +158,17 @@ class FileReader:
         table = table.with_numbers(table.target_names) if self.task == "regression" else table
         return recipe.as_fitted(table) if recipe else table
 
-    def _read_numeric(self, path: Path) -> Table:
+    def _read_numeric(self, path: TableFile) -> Table:
         subject = self.files.subject
         legacy = self.files.legacy
-        if path.suffix.lower() != ".npz":
+        if isinstance(path, TablePart) or path.suffix.lower() != ".npz":
             return self.rules.read_numeric(
                 path, self.targets[0], self.features, self.decimal, id_column=subject, legacy=legacy
             )
         self.rules.require_none(path)
         return read_npz(path, self.targets[0], self.features, subject)
 
-    def _as_dataset(self, path: Path, table: Table, classes: int | None) -> Dataset:
+    def _as_dataset(self, path: TableFile, table: Table, classes: int | None) -> Dataset:
         """Return a table's samples as both parts of a data set, which validates them."""
         x, y = table.x, table.y
         if not len(x):
@@ -191,7 +191,7 @@ class FileReader:
         # A source rounds its samples as it serves them, except for a float64 model.
         return replace(dataset, train=ArraySource(table.unrounded, y if y.dtype == np.int64 else table.y))
 
-    def _screen_numbers(self, path: Path, table: Table) -> Screened:
+    def _screen_numbers(self, path: TableFile, table: Table) -> Screened:
         screening = Screening(self.features, drops=False)
         if not table.columns:  # Arrays have no columns to examine.
             return Screened() if table.ids is None else screening.screen((), (), table.ids)
@@ -205,7 +205,7 @@ class FileReader:
 
     def _screen(
         self,
-        path: Path,
+        path: TableFile,
         columns: Sequence[RawColumn],
         targets: Sequence[RawColumn] | None,
         ids: RawColumn | None,

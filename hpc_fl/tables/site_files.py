@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -20,6 +19,7 @@ from hpc_fl.data.source import ArraySource, ConcatSource, Int64Array, Source
 from hpc_fl.data.splits.split import PROVENANCE, Sides, SplitRule, split_people, split_rows
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.checks.screening import Screened
+from hpc_fl.tables.readers.parts import TableFile, TablePart
 
 _WARNING: Final = "warning: "
 
@@ -29,7 +29,7 @@ class SiteFiles:
     """A site's files, and the way in which its parties split theirs.
 
     Attributes:
-        party_files: One file for each party.
+        party_files: One file, or one part of a table, for each party.
         shared: The files of the test set that all parties share.
         site: The party's name, or a prefix of several parties' names.
         share: The fraction of each party's rows, or of its people, that is held out.
@@ -40,8 +40,8 @@ class SiteFiles:
         splits_again: Whether the run also holds out some of each party's training rows.
     """
 
-    party_files: Sequence[Path]
-    shared: Sequence[Path]
+    party_files: Sequence[TableFile]
+    shared: Sequence[TableFile]
     site: str | None
     share: float
     split: SplitRule
@@ -51,7 +51,7 @@ class SiteFiles:
     splits_again: bool = False
 
     @property
-    def paths(self) -> list[Path]:
+    def paths(self) -> list[TableFile]:
         """All files."""
         return [*self.party_files, *self.shared]
 
@@ -61,27 +61,32 @@ class SiteFiles:
         return self.site or "files"
 
     @cached_property
-    def party_names(self) -> dict[Path, str]:
+    def party_names(self) -> dict[TableFile, str]:
         """Each file's party: its stem, or, if files share a stem, its path below their common folder."""
         if self.site is not None and len(self.party_files) == 1:
             return {self.party_files[0]: self.site}
         stems = Counter(path.stem for path in self.party_files)
-        common = os.path.commonpath([path.absolute().parent for path in self.party_files])
+        whole_files = [path for path in self.party_files if not isinstance(path, TablePart)]
+        folders = [path.absolute().parent for path in whole_files]
+        common = os.path.commonpath(folders) if folders else ""
         prefix = "" if self.site is None else f"{self.site}/"
 
-        def name(path: Path) -> str:
-            if stems[path.stem] == 1:
+        def name(path: TableFile) -> str:
+            if isinstance(path, TablePart) or stems[path.stem] == 1:
                 return path.stem
             return str(path) if self.legacy else os.path.relpath(path, common)
 
         return {path: prefix + name(path) for path in self.party_files}
 
     def parties(
-        self, sources: Mapping[Path, Source], screened: Mapping[Path, Screened], columns: tuple[str, ...]
+        self,
+        sources: Mapping[TableFile, Source],
+        screened: Mapping[TableFile, Screened],
+        columns: tuple[str, ...],
     ) -> LocalData:
         """Split each party's samples, and join the shared test samples."""
 
-        def part(path: Path, rows: Int64Array) -> Source:
+        def part(path: TableFile, rows: Int64Array) -> Source:
             source = sources[path]
             people = screened[path].people
             if people is None and len(rows) == len(source):
@@ -106,13 +111,15 @@ class SiteFiles:
         refusal = self.repeated_identifier(screened)
         return LocalData(self.name, parties, test=test, provenance=provenance, repeated_identifier=refusal)
 
-    def repeated_identifier(self, screened: Mapping[Path, Screened]) -> str:
+    def repeated_identifier(self, screened: Mapping[TableFile, Screened]) -> str:
         """Return the refusal of the first table that has a repeated identifier and is split by row, or ""."""
         if not self.share and not self.splits_again:
             return ""
         return next((f"{path}: {why}" for path in self.party_files if (why := screened[path].refusal)), "")
 
-    def _sides(self, sources: Mapping[Path, Source], screened: Mapping[Path, Screened]) -> list[Sides]:
+    def _sides(
+        self, sources: Mapping[TableFile, Source], screened: Mapping[TableFile, Screened]
+    ) -> list[Sides]:
         """Return each party's (training rows, held-out rows), split by person if there is a subject."""
         if self.subject is None:
             return [
@@ -125,7 +132,9 @@ class SiteFiles:
         strata = labels if labels and self.split == "stratified" else None
         return split_people(people, strata, self.share, independent=independent)
 
-    def notes(self, remarks: Mapping[Path, Sequence[str]], screened: Mapping[Path, Screened]) -> list[str]:
+    def notes(
+        self, remarks: Mapping[TableFile, Sequence[str]], screened: Mapping[TableFile, Screened]
+    ) -> list[str]:
         """Return the remarks on how the files were read, and the warnings about their people."""
         prefix = f"{self.site}: " if self.site else ""
         lines = {
@@ -135,7 +144,7 @@ class SiteFiles:
         overlap_warnings = (f"{_WARNING}{prefix}{line}" for line in self._people_in_both(screened))
         return [*notes_on_files(lines, prefix), *overlap_warnings]
 
-    def _people_in_both(self, screened: Mapping[Path, Screened]) -> Iterator[str]:
+    def _people_in_both(self, screened: Mapping[TableFile, Screened]) -> Iterator[str]:
         if self.subject is None or not self.shared:
             return
         train, test = (
@@ -149,7 +158,7 @@ class SiteFiles:
             )
 
 
-def notes_on_files(remarks: Mapping[Path, Sequence[str]], prefix: str = "") -> list[str]:
+def notes_on_files(remarks: Mapping[TableFile, Sequence[str]], prefix: str = "") -> list[str]:
     """Return one note for all files that have the same remarks, and then one for each warning."""
     files_by_remark: dict[str, list[str]] = {}
     files_by_warning: dict[str, list[str]] = {}

@@ -125,7 +125,7 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
     step_of: dict[str, str] = {}
     # The data are needed to build the model, to count the steps of an epoch, and to count the sites.
     may_have_sites = isinstance(config.data, CustomData | Files | Npz) or counts_parties(config)
-    counts_sites = may_have_sites and "parties" in unset_division(config)
+    counts_sites = (may_have_sites and "parties" in unset_division(config)) or config.partition.name == "file"
     if parameters is None or training.steps is None or counts_sites:
         config, loaded = read_divided(config)
         dataset = as_dataset(loaded)
@@ -192,7 +192,8 @@ def _sizes_and_names(
         assert pooled.train.groups is not None
         return np.bincount(pooled.train.groups, minlength=len(named.names)), tuple(named.names)
     names = tuple(sorted(pooled.group_names)) if config.data.local else natural_names(config, pooled)
-    return make_partition(config, pooled).sizes, names
+    partition = make_partition(config, pooled)
+    return partition.sizes, partition.names or names
 
 
 def _loads(

@@ -38,6 +38,7 @@ _PARTY_COUNT_CHECKS: Final[tuple[Check, ...]] = (
 )
 _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     parties.check_cohort_size,
+    parties.check_given_parties,
     parties.check_data_source,
     parties.check_vertical,
     training.check_steps,

@@ -7,7 +7,7 @@ from typing import Final
 
 from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.cohort import FixedRounds
-from hpc_fl.config.data import unset_division
+from hpc_fl.config.data import has_party_column, unset_division
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import ClipSection
 from hpc_fl.config.schema import RunSchema
@@ -87,6 +87,32 @@ def check_data_source(config: RunSchema) -> Iterator[str]:
                     f"{key}: given with partition: features, where every party has only some columns of the "
                     f"same rows. Remove {key}, or use another partition."
                 )
+
+
+def check_given_parties(config: RunSchema) -> Iterator[str]:
+    """Yield an error for a setting that a partition file or a table's column of parties excludes."""
+    data = config.data
+    if config.partition.name == "file":
+        if data.local:
+            yield (
+                "partition: got 'file' with data.local, where each rank loads its own parties and no "
+                "partition applies. Remove one of the two."
+            )
+        if data.online:
+            yield (
+                "partition: got 'file' with data.online, but its indices fit only one reading of the data. "
+                "Remove one of the two."
+            )
+    if not has_party_column(data):
+        return
+    advice = "Give each party a file of its own, and remove data.party."
+    if data.local:
+        yield f"data.party: given with data.local, where the other sites would learn its values. {advice}"
+    if config.training.dp is not None or config.exchange.noise is not None:
+        yield (
+            "data.party: given with differential privacy, but the rows would decide the number of parties "
+            f"and their names, without noise. {advice}"
+        )
 
 
 def check_vertical(config: RunSchema) -> Iterator[str]:

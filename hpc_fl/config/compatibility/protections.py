@@ -87,8 +87,13 @@ UPDATE_NOISE: Final = Protection(
     o.NOISE,
     "noise on updates",
     "a party may influence the result only through its clipped update in a sum",
-    _ANY_PROTECTION | _OTHER_GRADIENTS | o.REDUCTIONS | o.UPDATE_ATTACKS | {"partition=vertical", o.SECURE},
+    _ANY_PROTECTION
+    | (_OTHER_GRADIENTS - {"partition=file"})
+    | o.REDUCTIONS
+    | o.UPDATE_ATTACKS
+    | {"partition=vertical", o.SECURE},
     {
+        "partition=file": "the file may have been made from the samples, and may give one to several parties",
         **dict.fromkeys(
             _SAMPLE_BASED_COHORTS | o.UPDATE_BASED_COHORTS | {"cohort=power_of_choice"},
             "the cohort depends on the parties' data",

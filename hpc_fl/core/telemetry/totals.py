@@ -18,6 +18,8 @@ SCORES: Final = {
     "auroc": "AUROC",
     "loss": "loss",
     "bits_per_byte": "bits per byte",
+    "validation_accuracy": "validation accuracy",
+    "validation_loss": "validation loss",
     "train_loss": "train loss",
     "party_test_accuracy": "parties' test accuracy",
     "party_train_accuracy": "parties' training accuracy",
@@ -46,7 +48,9 @@ _KIND_NAMES: Final = {
 """Display names of the kinds of traffic whose keys do not explain themselves."""
 _NOT_COVERED: Final = "all losses and scores, also those on training samples: they have no noise"
 """The values in the summary table that the differential-privacy guarantee does not cover."""
-_DIRECTIONS: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1}
+VALIDATION_SCORES: Final = {"validation_accuracy": 1, "validation_loss": -1}
+"""The global model's scores on the samples of ``evaluate.holdout``, each with 1 if higher is better."""
+_DIRECTIONS: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1, **VALIDATION_SCORES}
 """The scores whose best value is tracked: 1 if higher is better, -1 if lower is better."""
 
 

@@ -30,6 +30,7 @@ from hpc_fl.data.splits.party_test import hold_out
 from hpc_fl.data.splits.split import held_out_count
 from hpc_fl.errors import DataError, few
 
+_TRAIN_IS_CUT: Final = "test samples are taken out of the split train. Use a split test without data.holdout"
 _HOLDOUT: Final = 0.1
 _CHUNK: Final = 256
 _COLUMN_CHUNK: Final = 1 << 16
@@ -140,6 +141,7 @@ def _load(
         group_names=tuple(map(str, stored["names"])),
         as_in_format_8=with_random_rows if stored["by_ends"] else None,
         test_overlap=overlap.removeprefix("warning: "),
+        reordered=_TRAIN_IS_CUT if len(splits) == 1 else "",
     )
 
 

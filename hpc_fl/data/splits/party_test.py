@@ -98,6 +98,17 @@ def hold_out_people(
     return _selected(partition, rows[~held], parties[~held]), _selected(partition, rows[held], parties[held])
 
 
+def validation_rows(train: Partition, held_out: Partition) -> Partition:
+    """Return the held-out samples that no party trains on, each once and with all its features.
+
+    A sample that several parties hold out goes to the first of them.
+    """
+    rows, parties = _flattened(held_out)
+    _, first = np.unique(rows, return_index=True)
+    kept = np.sort(first[~np.isin(rows[first], _flattened(train)[0])])
+    return _selected(replace(held_out, columns=None), rows[kept], parties[kept])
+
+
 def _flattened(partition: Partition) -> tuple[Int64Array, Int64Array]:
     """Return the rows of all parties in the order of their ids, and the party of each row."""
     return np.concatenate([*partition.rows]), np.repeat(np.arange(partition.parties), partition.sizes)

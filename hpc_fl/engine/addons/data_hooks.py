@@ -4,6 +4,7 @@ from typing import Any, Protocol
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.data import Files
 from hpc_fl.data.local import LocalData, Preprocessing
 from hpc_fl.data.source import Array, Dataset
 from hpc_fl.engine.addons.loader import load_sites
@@ -44,6 +45,9 @@ class DataHooks(Protocol):
 
     def require_same_reading(self, first: RunDir, own: RunDir, config: Config) -> None:
         """Raise ConfigError if a resumed site has changed its settings for its tables."""
+
+    def require_site_is_no_column(self, section: Files) -> None:
+        """Raise DataError if ``data.site`` names a column of a training table."""
 
     def read_unlabelled(self, pattern: str, shape: tuple[int, ...], dtype: Any) -> Array:
         """Read the samples without targets in the files that match ``pattern``."""

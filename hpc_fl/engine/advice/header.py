@@ -65,7 +65,8 @@ def _describe_partition(context: RunContext) -> str:
         return "each rank's own"
     if NAMED_PARTIES in (context.parties.facts or {}):
         return "as given"
-    return str(context.config.partition.name)
+    name = str(context.config.partition.name)
+    return f"{name} ({context.parties.coverage})" if context.parties.coverage else name
 
 
 def _describe_loss(context: RunContext) -> dict[str, str]:

@@ -175,6 +175,11 @@ class RunContext:
         return self.buffers.shares_nothing
 
     @property
+    def validation(self) -> data.PartyStore | None:
+        """The hosted parties' samples on which the global model gets its validation scores, if any."""
+        return None if self.shares_nothing else self.parties.validation
+
+    @property
     def has_accuracy(self) -> bool:
         """Whether the scores include an accuracy. A function has said that once the rounds are built."""
         return self.work.loss.classifies if self.scorer is None else self.scorer.has_accuracy

@@ -170,5 +170,5 @@ def _data_on(parties: Parties, device: torch.device) -> Parties:
     if parties.store.device == device:
         return parties
     store = parties.store.to(device)
-    judged = store if parties.judged is parties.store else parties.judged.to(device)
-    return replace(parties, store=store, judged=judged)
+    moved = parties.with_judged(lambda judged: store if judged is parties.store else judged.to(device))
+    return replace(moved, store=store)

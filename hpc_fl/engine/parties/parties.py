@@ -12,6 +12,7 @@ from torch import Tensor
 
 from hpc_fl import data
 from hpc_fl.config import Config
+from hpc_fl.config.data import PartitionFile, has_party_column
 from hpc_fl.config.section import Custom
 from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import Fingerprint, fingerprint
@@ -19,6 +20,7 @@ from hpc_fl.data.local import NO_POOLED_STREAMS, Preprocessing
 from hpc_fl.data.people import RunPeople
 from hpc_fl.data.precision import Blurred
 from hpc_fl.data.source import BatchSource, Int64Array, float_label_advice
+from hpc_fl.data.splits.partition_file import read_partition
 from hpc_fl.data.stores.streams import StreamStore
 from hpc_fl.engine.parties.stores import Stores
 from hpc_fl.engine.plan.components import component
@@ -33,6 +35,12 @@ def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
     """Return the configured partition of the training samples, which is the same on every rank."""
     if isinstance(dataset.train, BatchSource):
         _check_partition(config.partition.name, dataset.train)
+    if isinstance(config.partition, PartitionFile):
+        from_file = read_partition(config.partition.path, len(dataset.train))
+        _require_same_count("partition.path", from_file.parties, config)
+        return from_file
+    if has_party_column(config.data) and config.partition.name == "natural" and dataset.group_names:
+        _require_same_count("data.party", len(dataset.group_names), config)
     files = _files_as_parties(config, dataset)
     if files is not None and files < config.parties:
         raise DataError(
@@ -42,6 +50,15 @@ def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
     make = component(config.partition, "partition", data.partition)
     partition: data.Partition = make(dataset.train, config.parties, rng=rng)
     return partition
+
+
+def _require_same_count(key_path: str, count: int, config: Config) -> None:
+    """Raise DataError if a file has another number of parties than it had when the run counted them."""
+    if count != config.parties:
+        raise DataError(
+            f"{key_path}: the file has {count} parties, but the run began with {config.parties}. Restore the "
+            "file, or start a new run."
+        )
 
 
 def held_out_file_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
@@ -165,6 +182,9 @@ class Parties:
         blurred: What float32 loses of the samples that this rank's parties brought, if they brought any.
         private_names: The groups' values by party id, if no file or message may hold them. The stores then
             have no names.
+        validation: The samples of ``evaluate.holdout`` on which the global model is scored, if any. This may
+            be ``judged`` itself.
+        coverage: Says how many samples a partition file gives to several parties, and to none.
     """
 
     dataset: data.Dataset
@@ -188,6 +208,8 @@ class Parties:
     why_unreadable: str = "a rank has only its own parties' data"
     blurred: Blurred | None = None
     private_names: tuple[str, ...] = ()
+    validation: data.PartyStore | None = None
+    coverage: str = ""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -198,6 +220,14 @@ class Parties:
         """Return the parties with ``change`` applied to their training samples, wherever those are read."""
         everyone = None if self.everyone is None else change(self.everyone)
         return replace(self, store=change(self.store), everyone=everyone)
+
+    def with_judged(self, change: Callable[[data.PartyStore], data.PartyStore]) -> Parties:
+        """Return the parties with ``change`` applied to ``judged`` and to ``validation``."""
+        judged = change(self.judged)
+        validation = self.validation
+        if validation is not None:
+            validation = judged if validation is self.judged else change(validation)
+        return replace(self, judged=judged, validation=validation)
 
     def fingerprint(self) -> Fingerprint:
         """Return the metadata by which a resumed run recognises its data; see :func:`fingerprint`."""
@@ -226,6 +256,8 @@ class Parties:
         self.store.become(reloaded.store)
         if self.judged is not self.store:
             self.judged.become(reloaded.judged)
+        if self.validation is not None and reloaded.validation is not None:
+            self.validation.become(reloaded.validation)
 
     def __str__(self) -> str:
         """Describe the data set and the parties' sizes, for the first line of a run."""

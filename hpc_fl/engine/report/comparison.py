@@ -34,6 +34,9 @@ _ANY_WIDTH: Final = 10_000
 _CELL_WIDTH: Final = 24
 _BROKEN_TITLES: Final = {
     "own models": "own\nmodels",
+    "best round": "best\nround",
+    "validation_accuracy": "validation\naccuracy",
+    "validation_loss": "validation\nloss",
     "sent in training": "sent in\ntraining",
     "sent in eval.": "sent in\neval.",
 }

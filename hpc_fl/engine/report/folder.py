@@ -21,7 +21,7 @@ from hpc_fl.checkpoint.migrations import infer_format, migrate_config
 from hpc_fl.config.load import parse_yaml
 from hpc_fl.core.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, StagesRan
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
-from hpc_fl.core.telemetry.totals import Totals
+from hpc_fl.core.telemetry.totals import Monitored, Totals
 from hpc_fl.engine.report.history import History, Record
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, HpcFlError
@@ -78,6 +78,8 @@ class _Record(ScoreFields):
     seconds: dict[str, float] = {}
     round_seconds: float = 0.0
     train_loss: float | None = None
+    validation_accuracy: float | None = None
+    validation_loss: float | None = None
     consensus_distance: float | None = None
     party_scores_on: str = ""
     by_party: _Spread = None
@@ -162,12 +164,32 @@ class Events:
         return [event for _, event in numbered]
 
 
+class BestRound(NamedTuple):
+    """A run's best round.
+
+    Attributes:
+        history: The summary of that round's record alone.
+        monitored: The score that has chosen the round.
+        validation: The keys of the round's scores that come from ``evaluate.holdout``.
+    """
+
+    history: History
+    monitored: Monitored
+    validation: frozenset[str]
+
+    @property
+    def chosen_on(self) -> str:
+        """The data that have chosen the round: "validation" or "test"."""
+        return "validation" if self.monitored.key in self.validation else "test"
+
+
 @dataclass
 class RunRecords:
     """The contents of a run folder, with at least one metrics record, in the order of rounds.
 
     ``config`` and ``versions`` are the texts of config.yaml and versions.json. They and ``graph`` are None if
     the file is missing. ``records`` may read its file again each time, so prefer :attr:`history`.
+    ``best`` is set if a comparison takes the scores of the best round.
     """
 
     path: Path
@@ -176,6 +198,12 @@ class RunRecords:
     config: str | None = None
     versions: str | None = None
     graph: DrawnGraph | None = None
+    best: BestRound | None = None
+
+    @property
+    def compared(self) -> History:
+        """The history whose last scores a comparison takes."""
+        return self.history if self.best is None else self.best.history
 
     @property
     def facts(self) -> dict[str, Any]:

@@ -16,8 +16,9 @@ from typing import Any, Final, NamedTuple
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.config.values import write_value
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE
-from hpc_fl.core.telemetry.totals import METRICS
-from hpc_fl.engine.report.folder import RunRecords, read_run
+from hpc_fl.core.telemetry.totals import METRICS, VALIDATION_SCORES
+from hpc_fl.engine.report.best_scores import at_best_round
+from hpc_fl.engine.report.folder import BestRound, RunRecords, read_run
 from hpc_fl.engine.report.history import Cost, Series, with_costs
 from hpc_fl.engine.report.resolved import differing_keys, resolved_values
 from hpc_fl.engine.report.warned import describe_divergence, warnings_of
@@ -37,14 +38,14 @@ _MOST_WARNINGS: Final = 3
 
 
 def _last(key: str, run: RunRecords) -> float:
-    """Return the last recorded value of ``key``, or NaN if it is null or was never recorded."""
-    value = run.history.last_with.get(key, {}).get(key)
+    """Return the compared value of ``key``, or NaN if it is null or was never recorded."""
+    value = run.compared.last_with.get(key, {}).get(key)
     return nan if value is None else float(value)
 
 
 def _own_accuracy(run: RunRecords) -> float:
     """Return the last mean test accuracy of the parties' own models, or NaN if there is none."""
-    score = run.totals.last.get("model_accuracy")
+    score = run.compared.totals.last.get("model_accuracy")
     return nan if score is None else score.value
 
 
@@ -58,11 +59,18 @@ MEASURES: Final[Mapping[str, Callable[[RunRecords], float]]] = {
     "evaluation_bytes": lambda run: run.totals.bytes_evaluation,
 }
 """Functions that summarise a run: its final test scores (NaN if missing), rounds, bytes and time."""
+SCORES_AT_BEST: Final = (*VALIDATION_SCORES, "own_accuracy", "own_loss")
+"""The scores that can choose a round, and that only a comparison at the best rounds shows."""
+AT_BEST_ROUND: Final[Mapping[str, Callable[[RunRecords], float]]] = {
+    **{key: partial(_last, key) for key in SCORES_AT_BEST},
+    "best_round": lambda run: run.compared.end.round,
+}
+"""The further measures of a comparison at the best rounds."""
 
 
 def metrics_of(run: RunRecords) -> dict[str, float]:
     """Return the last values of the user's metrics, each under ``metrics/`` and its name."""
-    metrics = run.history.last_with.get("metrics", {}).get("metrics") or {}
+    metrics = run.compared.last_with.get("metrics", {}).get("metrics") or {}
     return {METRICS + name: nan if value is None else float(value) for name, value in metrics.items()}
 
 
@@ -134,6 +142,11 @@ class RunGroup:
         return any(run.totals.simulated for run in self.runs)
 
     @property
+    def best_rounds(self) -> list[BestRound]:
+        """The runs' best rounds, if the comparison takes their scores."""
+        return [run.best for run in self.runs if run.best is not None]
+
+    @property
     def warned_runs(self) -> int:
         """The number of runs that have warned."""
         return sum(bool(warnings_of(run.path)) for run in self.runs)
@@ -150,11 +163,12 @@ class RunGroup:
 
     def has_score(self, score: str) -> bool:
         """Return whether any run has recorded the score, even as NaN."""
-        return any(score in run.history.last_with or score in metrics_of(run) for run in self.runs)
+        return any(score in run.compared.last_with or score in metrics_of(run) for run in self.runs)
 
     def is_inexact(self, score: str) -> bool:
         """Return whether any run's last value of a score comes from a sample or an estimate."""
-        return any(score in run.totals.sampled | run.totals.estimated for run in self.runs)
+        totals = [run.compared.totals for run in self.runs]
+        return any(score in run_totals.sampled | run_totals.estimated for run_totals in totals)
 
     def shown(self, key: str) -> str:
         """Return a setting's value, or "" if these runs have no such key."""
@@ -164,7 +178,8 @@ class RunGroup:
         """Return each run's value of ``measure``, a key of :data:`MEASURES` or of :func:`metrics_of`."""
         if measure.startswith(METRICS):
             return [metrics_of(run).get(measure, nan) for run in self.runs]
-        return [MEASURES[measure](run) for run in self.runs]
+        value_of = MEASURES.get(measure) or AT_BEST_ROUND[measure]
+        return [value_of(run) for run in self.runs]
 
     @cached_property
     def curve(self) -> list[CurvePoint]:
@@ -219,12 +234,13 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     return fmean(values), stdev(values) if len(values) > 1 else 0.0
 
 
-def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGroup]:
+def read_groups(folders: Sequence[Path], by: Sequence[str] = (), *, best: bool = False) -> list[RunGroup]:
     """Read runs and group them by configuration.
 
     Args:
         folders: Run folders, or sweep folders that contain run folders.
         by: Keys of :data:`AUTOMATIC_KEYS` that also split groups.
+        best: Whether each run's scores are those of its best round, and not its last ones.
 
     Raises:
         ConfigError: If a folder contains no run, or ``by`` has another key.
@@ -237,7 +253,7 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
 
     by_settings: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
     for path in dict.fromkeys(path for folder in folders for path in _runs_in(folder)):
-        run = read_run(path)
+        run = at_best_round(read_run(path)) if best else read_run(path)
         settings = _settings(run)
         grouping_settings = {
             key: value for key, value in settings.items() if key not in AUTOMATIC_KEYS or key in by

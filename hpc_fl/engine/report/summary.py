@@ -8,10 +8,12 @@ from statistics import fmean
 from typing import Final, Self, TypeAlias
 from unicodedata import normalize
 
+from hpc_fl.core.telemetry.totals import VALIDATION_SCORES
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.engine.report.groups import (
     COMMON_NAMES,
     IDLE,
+    SCORES_AT_BEST,
     RunGroup,
     first_reaching,
     mean_and_spread,
@@ -127,7 +129,8 @@ def _one_line(text: str) -> str:
 
 def scores_of(groups: Sequence[RunGroup]) -> list[str]:
     """Return the keys of the scores that any group has, with the user's metrics."""
-    built_in = [score for score in _SCORES if any(group.has_score(score) for group in groups)]
+    candidates = [*_SCORES, *SCORES_AT_BEST] if groups[0].best_rounds else _SCORES
+    built_in = [score for score in candidates if any(group.has_score(score) for group in groups)]
     return [*built_in, *metric_names(groups)]
 
 
@@ -143,6 +146,9 @@ def _measures(groups: Sequence[RunGroup], target: float | None) -> Columns:
         if has_seeds:
             repeats = "" if group.seeds == len(group.runs) else f" ({len(group.runs)} runs)"
             columns["seeds"].append(f"{group.seeds}{repeats}")
+        if group.best_rounds:
+            mean, spread = mean_and_spread(group.values("best_round"))
+            columns["best round"].append(f"{round(mean, 1):g}" + (f" ± {spread:.1f}" if spread else ""))
         for score in scores:
             title = "own models" if score == "model_accuracy" else score
             columns[title].append(_format_score(group, score))
@@ -171,13 +177,14 @@ def _notes(groups: Sequence[RunGroup], target: float | None) -> Iterator[str]:
         yield "mean ± sample standard deviation over the seeds"
     else:
         yield "one seed in each row"
+    yield from _best_round_notes(groups, scores)
     if any(group.is_simulated for group in groups):
         yield "* what the parties would send from a rank each"
-    if any(run.totals.sampled.intersection(scores) for run in runs):
+    if any(run.compared.totals.sampled.intersection(scores) for run in runs):
         yield "~ own models: from a sample of the test set; evaluate.samples=all scores all of it"
-    if any(run.estimated_rounds and (target is not None or run.totals.estimated) for run in runs):
+    if any(run.estimated_rounds and (target is not None or run.compared.totals.estimated) for run in runs):
         yield "~ from an estimate of the mean model"
-    if any(run.totals.estimated.intersection(scores) and not run.estimated_rounds for run in runs):
+    if any(run.compared.totals.estimated.intersection(scores) and not run.estimated_rounds for run in runs):
         yield "~ estimated from the sites' coarse counts"
 
     settings = [setting for group in groups for setting in group.settings.items()]
@@ -188,6 +195,24 @@ def _notes(groups: Sequence[RunGroup], target: float | None) -> Iterator[str]:
     ]
     if renamed:
         yield ", and ".join(renamed)
+
+
+def _best_round_notes(groups: Sequence[RunGroup], scores: Sequence[str]) -> Iterator[str]:
+    """Say which data have chosen the best rounds, and which scores come from the validation data."""
+    groups_by_note: dict[str, dict[str, None]] = defaultdict(dict)
+    for group in groups:
+        for best in group.best_rounds:
+            choice = f"scores of the best round, chosen on {best.chosen_on} data by {best.monitored.name}"
+            if best.chosen_on == "test":
+                choice += ", so the test scores are too good"
+            groups_by_note[choice][group.name] = None
+            unnamed = [score for score in scores if score in best.validation - VALIDATION_SCORES.keys()]
+            if unnamed:
+                groups_by_note[f"validation scores, from evaluate.holdout: {', '.join(unnamed)}"][
+                    group.name
+                ] = None
+    for note, names in groups_by_note.items():
+        yield note if len(names) == len({group.name for group in groups}) else f"{note} ({'; '.join(names)})"
 
 
 def _format_setting(group: RunGroup, key: str) -> str:

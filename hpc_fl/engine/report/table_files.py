@@ -11,6 +11,7 @@ from hpc_fl.core.spreadsheets import escape_formula, write_csv
 from hpc_fl.core.telemetry.totals import inexact_keys, metric_values
 from hpc_fl.engine.report.folder import RunRecords
 from hpc_fl.engine.report.groups import (
+    AT_BEST_ROUND,
     MEASURES,
     RunGroup,
     first_reaching,
@@ -33,7 +34,7 @@ _MARKS: Final = ("sampled", "estimated")
 """The columns that list a row's inexact scores."""
 _CURVES: Final = (
     "train_loss", "accuracy", "loss", "model_accuracy", "model_loss", "own_accuracy", "own_loss", "auroc",
-    "bits_per_byte", "consensus_distance",
+    "bits_per_byte", "consensus_distance", "validation_accuracy", "validation_loss",
 )  # fmt: skip
 
 _Row = dict[str, object]
@@ -73,6 +74,8 @@ def _group_row(number: int, groups: Sequence[RunGroup], target: float | None) ->
 
     scores = scores_of(groups)
     measures = {name: group.values(name) for name in (*scores, *_COSTS)}
+    if group.best_rounds:
+        measures["best_round"] = group.values("best_round")
     if target is not None:
         reached = list(filter(None, (first_reaching(run, target) for run in group.runs)))
         row["runs_reaching"] = len(reached)
@@ -82,7 +85,12 @@ def _group_row(number: int, groups: Sequence[RunGroup], target: float | None) ->
         mean, spread = mean_and_spread(values) if values else (None, None)
         row[f"{name}_mean"] = mean
         row[f"{name}_std"] = spread if len(values) > 1 else None
-    return row | _marks(group.runs, scores, target) | {"runs_warned": group.warned_runs}
+    return (
+        row
+        | _marks(group.runs, scores, target)
+        | {"runs_warned": group.warned_runs}
+        | _choice(group.runs, scores)
+    )
 
 
 def write_runs(groups: Sequence[RunGroup], target: float | None, path: Path) -> None:
@@ -93,10 +101,11 @@ def write_runs(groups: Sequence[RunGroup], target: float | None, path: Path) -> 
     """
     scores = scores_of(groups)
     auto_keys = {f"auto:{key}": key for key in groups[0].resolved}
+    by_name = {**MEASURES, **AT_BEST_ROUND} if groups[0].best_rounds else MEASURES
     rows = []
     for run, labels in _each_run(groups):
-        row = labels | {name: measure(run) for name, measure in MEASURES.items()}
-        row |= metrics_of(run)
+        row = labels | {name: measure(run) for name, measure in by_name.items()}
+        row |= metrics_of(run) | _choice([run], scores)
         reached = None if target is None else first_reaching(run, target)
         if reached is not None:
             row |= zip(_TARGET_COSTS, reached, strict=True)
@@ -105,9 +114,9 @@ def write_runs(groups: Sequence[RunGroup], target: float | None, path: Path) -> 
         rows.append(row | _marks([run], scores, target) | {"warnings": len(warnings_of(run.path))})
 
     costs = () if target is None else _TARGET_COSTS
-    measures = [*MEASURES, *costs, *metric_names(groups)]
+    measures = [*by_name, *costs, *metric_names(groups)]
     header = ["run", "group", *setting_keys(groups), *measures, "seed", *auto_keys, *_MARKS, "warnings"]
-    _write(path, header, rows)
+    _write(path, [*header, *_choice(groups[0].runs, scores)], rows)
 
 
 def write_curves(groups: Sequence[RunGroup], path: Path) -> None:
@@ -117,6 +126,8 @@ def write_curves(groups: Sequence[RunGroup], path: Path) -> None:
     scores += dict.fromkeys(key for run in runs for key in run.totals.metrics)
     costs = ["round", "training_bytes", "bytes", "seconds"]
     header = ["run", "group", *setting_keys(groups), "seed", *costs, *scores, *_MARKS]
+    if groups[0].best_rounds:
+        header += ["is_best", *_choice(runs, scores)]
     _write(path, header, _curve_rows(groups, scores))
 
 
@@ -128,7 +139,8 @@ def _curve_rows(groups: Sequence[RunGroup], scores: Sequence[str]) -> Iterator[_
             for key in _CURVES:
                 value = record.get(key)
                 row[key] = value.get("mean") if isinstance(value, dict) else value  # over the parties
-            row |= metric_values(record)
+            row |= metric_values(record) | _choice([run], scores)
+            row["is_best"] = int(cost.round == run.compared.end.round)
             for kind in _MARKS:
                 row[kind] = " ".join(sorted(inexact_keys(record, kind).intersection(scores)))
             yield row
@@ -144,11 +156,24 @@ def _each_run(groups: Sequence[RunGroup]) -> Iterator[tuple[RunRecords, _Row]]:
 
 def _marks(runs: Sequence[RunRecords], scores: Sequence[str], target: float | None) -> _Row:
     """Return the cells that name the ``scores`` whose last value is inexact in any of the runs."""
-    sampled = [score for score in scores if any(score in run.totals.sampled for run in runs)]
-    estimated = [score for score in scores if any(score in run.totals.estimated for run in runs)]
+    sampled = [score for score in scores if any(score in run.compared.totals.sampled for run in runs)]
+    estimated = [score for score in scores if any(score in run.compared.totals.estimated for run in runs)]
     if target is not None and any(run.estimated_rounds for run in runs):
         estimated += _TARGET_COSTS
     return {"sampled": " ".join(sampled), "estimated": " ".join(estimated)}
+
+
+def _choice(runs: Sequence[RunRecords], scores: Sequence[str]) -> _Row:
+    """Return the cells that say what has chosen the best rounds, and which ``scores`` are for validation."""
+    best_rounds = [run.best for run in runs if run.best is not None]
+    if not best_rounds:
+        return {}
+    validation = [score for score in scores if any(score in best.validation for best in best_rounds)]
+    return {
+        "chosen_by": " ".join(sorted({best.monitored.key for best in best_rounds})),
+        "chosen_on": " ".join(sorted({best.chosen_on for best in best_rounds})),
+        "validation": " ".join(validation),
+    }
 
 
 def _write(path: Path, header: Sequence[str], rows: Iterable[Mapping[str, object]]) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from hpc_fl.config.schema import Evaluate
-from hpc_fl.core.telemetry.totals import METRICS
+from hpc_fl.core.telemetry.totals import METRICS, VALIDATION_SCORES
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.function_scores import FunctionScorer
@@ -14,7 +14,16 @@ from hpc_fl.training.evaluation.user_metrics import UserMetrics
 
 OWN: Final = "own_"
 """The prefix that turns the name of a score into that of the parties' own models."""
-SIGNS: Final = {"accuracy": 1, "loss": -1, "auroc": 1, f"{OWN}accuracy": 1, f"{OWN}loss": -1}
+VALIDATION: Final = "validation_"
+"""The prefix of the global model's accuracy and loss on the samples of ``evaluate.holdout``."""
+SIGNS: Final = {
+    "accuracy": 1,
+    "loss": -1,
+    "auroc": 1,
+    f"{OWN}accuracy": 1,
+    f"{OWN}loss": -1,
+    **VALIDATION_SCORES,
+}
 """For each built-in score, 1 if higher is better and -1 otherwise."""
 
 
@@ -57,6 +66,7 @@ def make_monitor(
     classifies: bool,
     own_models: bool = False,
     private: bool = False,
+    validates: bool = False,
 ) -> Monitor | None:
     """Return the monitor that ``evaluate.monitor`` names, or None.
 
@@ -68,6 +78,7 @@ def make_monitor(
         classifies: Whether the task has an accuracy.
         own_models: Whether the parties' own models are scored.
         private: Whether the run adds noise, which those models lack.
+        validates: Whether the run has validation scores.
 
     Raises:
         ConfigError: If the run has no such score, or its direction is unknown or contradicted.
@@ -89,10 +100,13 @@ def make_monitor(
             f"evaluate.monitor: got {name!r}, but the parties' own models have no noise, so choosing a round "
             f"by their scores would void epsilon. Monitor {name.removeprefix(OWN)!r} instead."
         )
-    if (
-        not of_own_models and name not in known and name != "auroc"
-    ):  # assemble.evaluation checks for an AUROC.
+    if name in VALIDATION_SCORES and name not in known and not validates:
+        raise ConfigError(f"evaluate.monitor: got {name!r}, but {_why_no_validation(section)}")
+    validation_names = [VALIDATION + built_in for built_in in built_in_names if validates]
+    # assemble.evaluation checks for an AUROC.
+    if not of_own_models and name not in (*known, *validation_names, "auroc"):
         known += [OWN + known_name for known_name in known if own_models]
+        known += validation_names
         raise ConfigError(f"evaluate.monitor: got {name!r}, expected one of {', '.join(known)}")
 
     score = name.removeprefix(OWN) if of_own_models else name
@@ -109,3 +123,13 @@ def make_monitor(
     if mode not in (None, natural_mode):
         raise ConfigError(f"evaluate.mode: got {mode!r}, which would prefer a worse {name}. Remove it.")
     return Monitor.built_in(score, of_own_models=of_own_models)
+
+
+def _why_no_validation(section: Evaluate) -> str:
+    if section.holdout is None:
+        return "the run holds out no samples for validation. Set evaluate.holdout, such as 0.1, in a new run."
+    return (
+        "the run has no validation scores. They need a global model and held-out samples that no party "
+        "trains on, and exclude differential privacy and secure aggregation. Monitor another score, such as "
+        "own_loss under gossip."
+    )

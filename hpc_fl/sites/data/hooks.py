@@ -11,7 +11,9 @@ import torch
 from hpc_fl import data
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.data import Files
 from hpc_fl.config.modes import Mode
+from hpc_fl.data.paths import matching_files
 from hpc_fl.data.people import RunPeople, known_people
 from hpc_fl.data.source import Array
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
@@ -19,12 +21,14 @@ from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.parties.stores import Stores
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
+from hpc_fl.errors import DataError
 from hpc_fl.sites.data.alignment import AlignedTables, align_tables
 from hpc_fl.sites.data.preprocess import count_sites, preprocess, require_declared_columns
 from hpc_fl.sites.data.site_checks import SiteComparison
 from hpc_fl.sites.data.site_settings import require_same_reading
 from hpc_fl.tables import Preprocessor, unlabelled
-from hpc_fl.tables.preprocessing.column_rules import NO_RULES
+from hpc_fl.tables.party_column import PartyColumn
+from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
 from hpc_fl.training.objectives.losses import IGNORED
 
@@ -33,6 +37,7 @@ __all__ = [
     "preprocess_tables",
     "read_unlabelled",
     "require_same_reading",
+    "require_site_is_no_column",
     "site_parties",
 ]
 
@@ -77,6 +82,22 @@ def preprocess_tables(
     """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this."""
     recipe = as_preprocessor(before.recipe)
     return preprocess(config, made, transport, recipe, new_run=not before.resumed, own_model=own_model)
+
+
+def require_site_is_no_column(section: Files) -> None:
+    """Raise DataError if ``data.site`` names a column, by which the user probably wants to divide a table."""
+    if section.site is None or section.train is None:
+        return
+    target = section.target if isinstance(section.target, str) else section.target[0]
+    rules = replace(ColumnRules.of(columns=section.columns), encoding=section.encoding)
+    column = PartyColumn(section.site, target, rules.options())
+    train_paths, _ = matching_files(section.train, None)
+    if path := next(filter(column.is_in, train_paths), None):
+        raise DataError(
+            f"data.site: {section.site!r} is a column of {path}, but data.site only names the data. To make "
+            f"each of its values a party, set data.party={section.site!r} instead. To name the data, give "
+            "data.site another name."
+        )
 
 
 def load_preprocessing(text: str) -> Preprocessor:

@@ -179,7 +179,8 @@ def _refusal(person: Finding) -> str:
         f"{name!r} seems to identify people, with {person.distinct} values in {len(person.column.values)} "
         "rows. A split by row would train on the people whom it holds out, and the scores would be too good. "
         f"To keep each person's rows together, set data.subject={name!r}. To split by row, name the column "
-        f"in data.exclude, or in {feature_key} if it is an ordinary feature."
+        f"in data.exclude, or in {feature_key} if it is an ordinary feature. If its values are sites, set "
+        f"data.party={name!r} to make each a party."
     )
 
 
@@ -193,7 +194,7 @@ def _suggest_subject(person: Finding, rows: int) -> str:
         advice = f"set data.subject={name!r}"
     return (
         f"{seen}. If a person has several rows, {advice}; otherwise one person's rows are both trained on "
-        "and held out, and the scores are too good"
+        f"and held out, and the scores are too good. If the values are sites, set data.party={name!r}"
     )
 
 

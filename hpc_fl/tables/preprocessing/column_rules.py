@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
-from pathlib import Path
 from typing import Any, Final, Self
 from unicodedata import normalize
 
@@ -15,6 +14,7 @@ from hpc_fl.errors import DataError
 from hpc_fl.tables.preprocessing.categories import same_category
 from hpc_fl.tables.readers import ReadOptions, read_numbers
 from hpc_fl.tables.readers.names import column_key
+from hpc_fl.tables.readers.parts import TableFile
 from hpc_fl.tables.readers.raw import KnownType, RawColumn, RawTable
 from hpc_fl.tables.readers.table import Table
 from hpc_fl.tables.readers.typed import open_targets
@@ -107,7 +107,7 @@ class ColumnRules:
                 f"{keys}: with data.online, declare every column in data.ranges and data.categories too"
             )
 
-    def require_none(self, path: Path) -> None:
+    def require_none(self, path: TableFile) -> None:
         """Raise DataError if anything is declared about ``path``, which holds arrays without columns."""
         if keys := ", ".join(f"data.{key}" for key in self.as_options()):
             raise DataError(f"{path}: its arrays have no named columns; remove {keys}, or use a table")
@@ -132,7 +132,7 @@ class ColumnRules:
 
     def open(
         self,
-        path: Path,
+        path: TableFile,
         targets: Sequence[str],
         features: Sequence[str] = (),
         decimal: str | None = None,
@@ -161,7 +161,7 @@ class ColumnRules:
 
     def read_numeric(
         self,
-        path: Path,
+        path: TableFile,
         target: str,
         features: Sequence[str] = (),
         decimal: str | None = None,

@@ -10,7 +10,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import date
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -21,6 +20,7 @@ from hpc_fl.tables.preprocessing.categories import are_outcomes, category_normal
 from hpc_fl.tables.preprocessing.column_rules import GENERIC_OUTCOMES, NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.preprocessor import Feature, Preprocessor, Task
 from hpc_fl.tables.readers.names import ALL, column_key, compose
+from hpc_fl.tables.readers.parts import TableFile
 from hpc_fl.tables.readers.raw import KnownType, RawColumn, RawTable
 from hpc_fl.tables.readers.type_inference import parse_cell
 from hpc_fl.tables.readers.typed import open_table
@@ -110,7 +110,7 @@ def common_declaration(recipes: Sequence[Preprocessor]) -> list[Preprocessor]:
 
 
 def read_declared(
-    path: Path, recipe: Preprocessor, decimal: str | None, subject: str | None = None
+    path: TableFile, recipe: Preprocessor, decimal: str | None, subject: str | None = None
 ) -> tuple[ArraySource, RawColumn | None]:
     """Read the rows of a table that have a target, and preprocess them with a declared ``recipe``.
 
@@ -161,7 +161,7 @@ def read_declared(
     return ArraySource(x, y), None if table.ids is None else table.ids.rows(labelled)
 
 
-def _check_outcomes(path: Path, recipe: Preprocessor, targets: Sequence[RawColumn]) -> None:
+def _check_outcomes(path: TableFile, recipe: Preprocessor, targets: Sequence[RawColumn]) -> None:
     """Raise DataError unless the targets' values are declared, or else include every positive value."""
     if not recipe.target_values:
         occurring = {value for target in targets for value in recipe.rules.positives_in(target)}
@@ -223,7 +223,7 @@ def _target_feature(declared: Feature | None, name: str, task: Task, targets: in
     return declared
 
 
-def _parse_column(path: Path, feature: Feature, column: RawColumn, decimal: str) -> RawColumn:
+def _parse_column(path: TableFile, feature: Feature, column: RawColumn, decimal: str) -> RawColumn:
     """Convert a column that was read as text to its declared type, cell by cell."""
     if feature.bounds is None:
         if unknown := int(((feature.codes(column) < 0) & ~column.gaps).sum()):

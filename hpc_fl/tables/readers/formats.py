@@ -1,7 +1,6 @@
 """The choice of a table's reader by the suffix of its name."""
 
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import Final
 
 from hpc_fl.errors import DataError, MissingDataError
@@ -9,6 +8,7 @@ from hpc_fl.tables.readers.delimited import open_delimited
 from hpc_fl.tables.readers.limits import reporting_memory
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
 from hpc_fl.tables.readers.parquet import open_parquet
+from hpc_fl.tables.readers.parts import TableFile, TablePart
 from hpc_fl.tables.readers.table import Columns, Table
 
 TEXT: Final = (".csv", ".tsv", ".txt", ".tab", ".dat", ".data", ".xlsx", ".xlsm", ".xls", ".ods")
@@ -17,7 +17,7 @@ _PACKED: Final = (".gz", ".bz2", ".xz")
 
 
 def open_columns(
-    path: Path,
+    path: TableFile,
     target: str,
     features: Sequence[str],
     decimal: str | None,
@@ -27,6 +27,9 @@ def open_columns(
     blank_rows: bool = False,
 ) -> tuple[Columns, Sequence[str]]:
     """Read the feature and target columns of a table in any format. See :func:`open_delimited`."""
+    if isinstance(path, TablePart):
+        whole, remarks = path.read_whole(target, tuple(features), decimal, options, frozenset(as_text))
+        return path.select(whole), remarks
     suffix = path.suffix.lower()
     if suffix in _PACKED:
         raise DataError(f"{path} is packed ({suffix[1:]}): unpack it")
@@ -45,7 +48,7 @@ def open_columns(
 
 
 def read_numbers(
-    path: Path,
+    path: TableFile,
     target: str,
     features: Sequence[str] = (),
     decimal: str | None = None,

@@ -35,7 +35,7 @@ def require_width(where: object, columns: int) -> None:
 
 
 @contextmanager
-def reporting_memory(path: Path) -> Iterator[None]:
+def reporting_memory(path: object) -> Iterator[None]:
     """Turn a failed allocation that the estimates did not foresee into a DataError that names ``path``."""
     try:
         yield

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -17,6 +16,7 @@ from hpc_fl.tables.readers.identifiers import read_identifiers
 from hpc_fl.tables.readers.limits import reporting_memory
 from hpc_fl.tables.readers.names import column_key, compose, is_id_name
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
+from hpc_fl.tables.readers.parts import TableFile
 from hpc_fl.tables.readers.raw import KnownType, RawColumn, RawTable
 from hpc_fl.tables.readers.table import REPEATS, Columns, abridged, describe_id_values
 from hpc_fl.tables.readers.type_inference import UntypedColumn
@@ -28,7 +28,7 @@ _TOTAL_LABELS: Final = frozenset(
 
 
 def open_table(
-    path: Path,
+    path: TableFile,
     target: str,
     features: Sequence[str] = (),
     decimal: str | None = None,
@@ -68,7 +68,7 @@ def open_table(
 
 
 def open_targets(
-    path: Path,
+    path: TableFile,
     targets: Sequence[str],
     features: Sequence[str] = (),
     decimal: str | None = None,

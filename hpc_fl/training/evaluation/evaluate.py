@@ -90,6 +90,7 @@ class Evaluator:
         test_sample: Takes the place of ``sample`` for the shared test samples, if it is set.
         full_cost: Set if :meth:`in_full` may lift these limits for the last round.
         function: Set if the user's function computes the scores, in place of ``loss`` and ``metrics``.
+        validation: The hosted parties' held-out samples, if the shared model is scored on them.
         initial: The scores of :meth:`score_initial`, if it has found any.
         own: The state of parties that keep a whole ``model`` (n,) beside the global one.
         pooling: Combines the ranks' sums.
@@ -117,6 +118,7 @@ class Evaluator:
     test_sample: ScoreSample | None = None
     full_cost: FullScoreCost | None = None
     function: FunctionScorer | None = None
+    validation: PartyStore | None = None
     initial: Scores | None = field(default=None, init=False)
     own: PartyStates = field(default_factory=dict, init=False)
 
@@ -355,21 +357,39 @@ class Evaluator:
             return self._function_scores(self.function)
         shares_nothing = self.buffers.shares_nothing
         sums, metrics = (np.zeros((3, 2)), None) if shares_nothing else self._shared_sums()
+        validation_loss, validation_accuracy = self._validation_scores()
         rows, table, parties = self._own_scores(self.own_test)
         if self.masking is None:
             scores = self.pooling.open_scores(sums, rows, self._scored, table, parties)
         else:
             scores = self.pooling.masked_scores(sums, rows)
+        scores = replace(scores, validation_loss=validation_loss, validation_accuracy=validation_accuracy)
         scores = self._marked(replace(self._own_scorer.add_to(scores), metrics=metrics))
         return self._with_local(scores.of_own_models() if shares_nothing else scores, sums, rows, parties)
+
+    def _validation_scores(self) -> tuple[float | None, float | None]:
+        """Return the loaded model's loss and accuracy on all ranks' validation samples (collective)."""
+        store = self.validation
+        if store is None:
+            return None, None
+        if store.whole:
+            sums = self._measure.total(store)
+        else:
+            parties = np.asarray(store.party_ids, int)[store.counts > 0].tolist()
+            sums = self._measure.by_parties(store, parties).sum(0)
+        sums = self._measure.sum(sums)
+        loss, accuracy, _ = scores_of(sums)
+        return (loss, accuracy) if sums.any() else (None, None)
 
     def _function_scores(self, function: FunctionScorer) -> Scores:
         shares_nothing = self.buffers.shares_nothing
         if not shares_nothing:
             function.score_shared_model()
+        if self.validation is not None:
+            function.score_validation(self.validation)
         has_own_models = self.model.has_local_state or self.own
         load_each = partial(self._each_own_model, self.store) if has_own_models else None
-        function.score_parties(load_each, self.own_test)
+        function.score_parties(load_each, self.own_test, has_validated=self.validation is self.store)
         return function.combine(self.own_test, shares_nothing=shares_nothing)
 
     @torch.no_grad()

@@ -41,11 +41,13 @@ class Calls(NamedTuple):
         shared_model: Those with the global or the mean model, which give the run's scores.
         own_samples: Those with a party's model on its own test samples.
         shared_test: Those with a party's own model on the shared test set.
+        validation: Those with the global model on a party's validation samples.
     """
 
     shared_model: list[Call]
     own_samples: list[Call]
     shared_test: list[Call]
+    validation: list[Call]
 
 
 @dataclass(eq=False, kw_only=True)
@@ -88,7 +90,7 @@ class FunctionScorer:
     is_resumed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
-        self._calls = Calls([], [], [])
+        self._calls = Calls([], [], [], [])
         self._failure: str | None = None
         self._nan_metrics = NanMetrics(self.transport)
 
@@ -121,12 +123,18 @@ class FunctionScorer:
         elif self.transport.rank == 0:
             self._call(self._calls.shared_model, self._shared_test, 0, None)
 
+    def score_validation(self, store: PartyStore) -> None:
+        """Call the function with the loaded model on each hosted party's samples in ``store``."""
+        for party in np.asarray(store.party_ids, int)[store.counts > 0].tolist():
+            self._call(self._calls.validation, store, party, party)
+
     def score_parties(
         self,
         load_each: Callable[[], Iterable[int]] | None,
         own_test: OwnTest | None,
         *,
         on_shared_test: bool = False,
+        has_validated: bool = False,
     ) -> None:
         """Call the function for each hosted party. Training samples are never scored.
 
@@ -135,6 +143,7 @@ class FunctionScorer:
                 loaded model, on which :meth:`score_shared_model` has been called.
             own_test: Where the parties' own models are tested, if anywhere.
             on_shared_test: Whether the own models get the shared test set in any case.
+            has_validated: Whether :meth:`score_validation` has been called on the parties' own samples.
         """
         on_own_samples = self.scores_parties and self.store.held_out
         on_shared_test = on_shared_test and self.scores_parties and self.test is not None
@@ -144,6 +153,9 @@ class FunctionScorer:
             if on_own_samples:
                 self._calls.own_samples.extend(self._calls.shared_model)
             return
+        if load_each is None and on_own_samples and has_validated:  # That has made these very calls too.
+            self._calls.own_samples.extend(self._calls.validation)
+            on_own_samples = False
         if not (on_own_samples or on_shared_test):
             return
 
@@ -192,6 +204,7 @@ class FunctionScorer:
         metrics = _metrics(means)
         self.names = tuple(metrics or ())
         self.has_accuracy = "accuracy" in means
+        validation_means = _means(calls.validation)
         scores = Scores(
             loss=means.get("loss", nan),
             accuracy=means.get("accuracy"),
@@ -201,6 +214,8 @@ class FunctionScorer:
             party_scores_on="test",
             model_accuracy=_spread(calls.shared_test, "accuracy"),
             model_loss=_spread(calls.shared_test, "loss"),
+            validation_loss=validation_means.get("loss"),
+            validation_accuracy=validation_means.get("accuracy"),
         )
         if own_test is None:
             return scores
@@ -214,10 +229,10 @@ class FunctionScorer:
     def _gather(self) -> Calls:
         """Return all ranks' calls in the order of the parties, and forget this rank's (collective)."""
         message = self._failure, self._calls
-        self._calls = Calls([], [], [])
+        self._calls = Calls([], [], [], [])
         self._failure = None
 
-        calls = Calls([], [], [])
+        calls = Calls([], [], [], [])
         for failure, rank_calls in allgather_site_scores(self.transport, self.ledger, message):
             if failure is not None:
                 raise EvaluationError(failure)

@@ -104,6 +104,8 @@ class Scores:
         own_accuracy: Their test accuracy.
         own_metrics: The values of the user's metrics for them, by name.
         sampled: The names of the parties' scores that come from a fixed sample (``evaluate.samples``).
+        validation_loss: The global model's loss on the held-out samples that no party trains on.
+        validation_accuracy: Its accuracy on them.
         in_unit_range: Whether all outputs that this rank has scored lie in [0, 1], or None if it has none.
     """
 
@@ -128,6 +130,8 @@ class Scores:
     own_metrics: Mapping[str, float] | None = None
     sampled: Sequence[str] | None = None
     in_unit_range: bool | None = field(default=None, compare=False, repr=False)
+    validation_loss: float | None = None
+    validation_accuracy: float | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""

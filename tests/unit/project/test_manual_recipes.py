@@ -1,6 +1,10 @@
 """Following the manual's recipes, and the errors that point to them, gives the right result."""
 
+import json
 import re
+import shlex
+from statistics import fmean, stdev
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,9 +12,12 @@ import yaml
 from support.jobs import ROOT
 from torch import nn
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from typer.testing import CliRunner
 
 import hpc_fl
+from hpc_fl.cli import app
 from hpc_fl.core.flat.rules import personal_names
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.models import resnet18
 
@@ -87,3 +94,28 @@ def test_the_advice_for_a_loader_names_its_sampler_and_the_way_that_keeps_it(tra
     train(lambda *_: seen.append(tuple(int(x) for x, _ in loader)), 2)
     assert len(set(seen)) == 4
     assert {frozenset(order) for order in seen} == {frozenset(range(1, 8))}
+
+
+def test_a_partition_file_and_three_seeds_give_a_latex_table_of_the_best_rounds(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    split = {"north": list(range(60)), "south": list(range(60, 150))}
+    (tmp_path / "split.json").write_text(json.dumps(split))
+    shorter = "rounds: 3\ndevice: cpu\ntelemetry: {report: false, tensorboard: false}\n"
+    (tmp_path / "paper.yaml").write_text(recipe("train/results.md", "split.json") + shorter)
+
+    def train_here(run, _options, _variables):
+        """Take the place of a sweep's process, which would import torch again."""
+        hpc_fl.train(hpc_fl.load_config(run / "submitted.yaml"), run_dir=run)
+        return SimpleNamespace(poll=lambda: 0, returncode=0)
+
+    monkeypatch.setattr("hpc_fl.cli.sweep._start", train_here)
+    for line in recipe("train/results.md", "runs/paper").splitlines():
+        ran = CliRunner().invoke(app, shlex.split(line)[1:], catch_exceptions=False)
+        assert ran.exit_code == 0, ran.output
+
+    runs = [read_jsonl(path) for path in tmp_path.glob("runs/paper/*/metrics.jsonl")]
+    assert [list(records[0]["by_party"]) for records in runs] == [list(split)] * 3
+    best = [max(records, key=lambda record: record["validation_accuracy"])["accuracy"] for records in runs]
+    table = (tmp_path / "table.tex").read_text()
+    assert rf"{fmean(best):.4f} $\pm$ {stdev(best):.4f}" in table
+    assert "chosen on validation data" in table

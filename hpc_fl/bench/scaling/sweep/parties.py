@@ -57,7 +57,7 @@ class RunParties:
         settings = self._pooling() | {"parties": parties}
         # The partition natural can join sites, but not divide them.
         lacks_sites = parties > self.config.parties or counts_parties(self.config)
-        if self.config.partition.name == "natural" and lacks_sites:
+        if self.config.partition.name in ("natural", "file") and lacks_sites:
             settings["partition"] = "shuffle"
         return settings
 

@@ -20,7 +20,7 @@ from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.data import Files, TextData, counts_parties, unset_division
+from hpc_fl.config.data import Files, TextData, counts_parties, has_party_column, unset_division
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.section import Custom
 from hpc_fl.core.rng import key
@@ -34,7 +34,8 @@ from hpc_fl.data.fingerprint import (
 from hpc_fl.data.local import NamedParties
 from hpc_fl.data.people import RunPeople, known_people
 from hpc_fl.data.source import Int64Array, has_soft_labels
-from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
+from hpc_fl.data.splits.partition_file import describe_coverage
+from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people, validation_rows
 from hpc_fl.data.stores.on_demand import OnDemandStore
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
@@ -51,7 +52,7 @@ from hpc_fl.engine.parties.parties import (
 from hpc_fl.engine.parties.stores import Stores, is_seldom_needed
 from hpc_fl.engine.plan.components import Components, make_components
 from hpc_fl.engine.plan.data.classes import with_classes
-from hpc_fl.engine.plan.data.data_privacy import is_private, privacy_claim, unbounded_steps
+from hpc_fl.engine.plan.data.data_privacy import is_private, is_protected, privacy_claim, unbounded_steps
 from hpc_fl.engine.plan.data.in_memory import require_splittable_batches
 from hpc_fl.engine.plan.data.named_checks import (
     SEED_THE_SPLIT,
@@ -120,8 +121,10 @@ def make_parties(
         stores = Stores(config, components, opened.loading, declare(transport, PARTY_METADATA), device)
     loaded = _load_parties(config, opened, transport, stores, placement, before, unset, own_model=own_model)
     require_splittable_batches(config, loaded.dataset.train)
-    if has_soft_labels(loaded.dataset.train) and isinstance(loaded.judged, OnDemandStore):
-        loaded = replace(loaded, judged=loaded.judged.unmixed())
+    if has_soft_labels(loaded.dataset.train):
+        loaded = loaded.with_judged(
+            lambda store: store.unmixed() if isinstance(store, OnDemandStore) else store
+        )
 
     # Add the names for a gossip graph, the notes, and what differential privacy needs to know.
     names = () if before.unnamed_nodes else loaded.node_names or loaded.store.names
@@ -216,6 +219,7 @@ def _load_parties(
         return _named_parties(config, opened.named, transport, stores, placement, before, unset)
 
     # Otherwise every rank has the same data set. Preprocess it if it is a table, and compare the copies.
+    hidden_names = opened.private_names if isinstance(opened, data.LocalData) else ()
     recipe = None
     is_table = isinstance(opened, data.LocalData) and (opened.waits or opened.recipe or opened.plain)
     if is_table or before.recipe is not None:
@@ -223,18 +227,27 @@ def _load_parties(
             config, opened, transport, before, own_model=own_model
         )
     dataset = _with_named_groups(config, data.as_dataset(opened), before)
+    if hidden_names:
+        dataset = replace(dataset, group_names=hidden_names)
     stores.require_usable("training", [dataset.train])  # A partition would only miss the labels.
     facts = fingerprint(dataset)
     _check_same(dataset.name, facts, transport)
 
     # Divide the samples among the parties, and the parties among the ranks.
     partition = make_partition(config, dataset)
+    is_from_file = config.partition.name == "file"
+    coverage = ""
+    if is_from_file:
+        coverage = describe_coverage(partition, len(dataset.train))
+        facts = {**facts, "checksum of partition.path": _checksum_of(partition)}
+        _check_same("partition.path", facts, transport)
     if config.mode is Mode.VERTICAL:
         dataset = replace(dataset, columns=partition.columns)
     stores.on_demand("training", [dataset.train])  # Rejects options before the hold-out reads any sample.
     # ``tested`` is None, or the source and the partition of the parties' own test samples.
     partition, tested = _with_party_tests(config, dataset, partition)
-    names = () if config.exchange.topology is None else natural_names(config, dataset)
+    party_names = partition.names or natural_names(config, dataset)
+    names = () if config.exchange.topology is None else party_names
     placement = placement or place_parties(
         config, stores.components, partition.sizes, names, transport, before
     )
@@ -243,13 +256,24 @@ def _load_parties(
     hosted = placement[transport.rank]
     seldom = is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
+    validation = None
     if tested is not None:
         judged = stores.of_partition("test", *tested, hosted, seldom=seldom)
+        if _scores_validation(config):
+            _, held_out = tested
+            unseen = validation_rows(partition, held_out)
+            # A later reading of online data may have other overlaps than this one.
+            may_differ = config.data.online or held_out.columns is not None
+            if not may_differ and np.array_equal(unseen.sizes, held_out.sizes):
+                validation = judged
+            elif may_differ or unseen.sizes.any():
+                validation = stores.of_partition("test", dataset.train, unseen, hosted, seldom=seldom)
     private_names: tuple[str, ...] = ()
-    if dataset.groups_name_parties and (is_private(config) or config.exchange.secure is not None):
-        private_names = natural_names(config, dataset)
+    has_users_names = dataset.groups_name_parties or is_from_file or has_party_column(config.data)
+    if has_users_names and is_protected(config):
+        private_names = party_names
     elif counts_parties(config) or dataset.groups_name_parties:
-        store.names = judged.names = natural_names(config, dataset)
+        store.names = judged.names = party_names
 
     parties = Parties(
         dataset,
@@ -269,6 +293,8 @@ def _load_parties(
         facts=facts,
         node_names=names,
         private_names=private_names,
+        validation=validation,
+        coverage=coverage,
         people=RunPeople(
             _people_by_party(dataset.train, partition, hosted),
             _people_by_party(*(tested or (dataset.train, partition)), hosted),
@@ -276,6 +302,18 @@ def _load_parties(
         ),
     )
     return with_all_of_partition(config, parties, partition, stores)
+
+
+def _checksum_of(partition: data.Partition) -> str:
+    """Return a checksum of the parties' names and samples, which no change of a file's layout alters."""
+    rows = partition.rows.concatenated(range(partition.parties))
+    return checksum(np.concatenate([[crc32(repr(partition.names).encode())], partition.sizes, rows]))
+
+
+def _scores_validation(config: Config) -> bool:
+    """Return whether the run has a global model that may be scored on the parties' held-out samples."""
+    has_global_model = config.mode is not Mode.GOSSIP and config.strategy.spec.family != "ensemble"
+    return bool(config.evaluate.holdout) and has_global_model and not is_protected(config)
 
 
 def _with_named_groups(config: Config, dataset: data.Dataset, before: ResumeInfo) -> data.Dataset:

@@ -41,6 +41,7 @@ def read_data(
         mixed_encodings=before.mixed_encodings,
         began=began if before.resumed else None,
         splits_again=config.evaluate.holdout is not None,
+        hides_parties=config.exchange.secure is not None,
     )
     return data.function(factory.func, factory.keywords)
 

@@ -9,7 +9,7 @@ from typing import Final
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.plan.data.data_privacy import is_private
-from hpc_fl.engine.rounds.monitor import OWN, SIGNS
+from hpc_fl.engine.rounds.monitor import OWN, SIGNS, VALIDATION
 from hpc_fl.training.evaluation.own_models import OwnTest
 
 _CHEAP_PREDICTIONS: Final = 20_000
@@ -107,7 +107,7 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
     elif is_private(config):
         yield f"{uses_mean}, which have no noise"
     elif test is not None:
-        name = monitor or context.default_score
+        name = (monitor or context.default_score).removeprefix(VALIDATION)
         yield f"{uses_mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
     else:
         yield f"{uses_mean}, which are not scored (evaluate.parties)"

@@ -13,8 +13,10 @@ import numpy as np
 
 from hpc_fl.config import Config
 from hpc_fl.config.accept import TEST_ROWS_IN_TRAINING, how_to_accept
+from hpc_fl.config.data import Files
 from hpc_fl.data import Dataset, LocalData
 from hpc_fl.data.source import Source, are_sparse, target_labels
+from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.errors import DataError
 
@@ -26,6 +28,9 @@ _UNSEEN_CLASSES: Final = 100
 
 def require_usable_data(config: Config, opened: Dataset | LocalData, *, own_model: bool) -> None:
     """Raise DataError if this rank's data do not suit a new run. Nothing about them has been sent yet."""
+    reads_files = isinstance(opened, LocalData) and opened.files
+    if reads_files and isinstance(config.data, Files) and not config.data.local:
+        data_hooks().require_site_is_no_column(config.data)
     _require_clean_split(config, opened)
     is_plain_table = isinstance(opened, LocalData) and opened.plain is not None  # Its codes get numbers.
     if not own_model and not is_plain_table:

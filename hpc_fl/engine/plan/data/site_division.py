@@ -8,9 +8,10 @@ import numpy as np
 
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_config
-from hpc_fl.config.data import counts_parties
+from hpc_fl.config.data import PartitionFile, counts_parties, has_party_column
 from hpc_fl.data import Dataset, LocalData
 from hpc_fl.data.builtin.text import TextSource
+from hpc_fl.data.splits.partition_file import read_partition
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.resolve import with_parties
 from hpc_fl.errors import ConfigError
@@ -93,17 +94,37 @@ def _kind(opened: Dataset | LocalData) -> str:
 
 def _with_counted_parties(config: Config, opened: Dataset | LocalData) -> Config:
     """Set ``parties`` from the data, and raise ConfigError if a setting does not suit that number."""
-    config = with_parties(config, _count(opened) or config.parties)
+    if isinstance(config.partition, PartitionFile):
+        count = read_partition(config.partition.path, _indexed_samples(opened)).parties
+    else:
+        count = _count(opened) or config.parties
+    config = with_parties(config, count)
     if error := next(check_config(config, counted=True), None):
         raise ConfigError(error)
     return config
 
 
+def _indexed_samples(opened: Dataset | LocalData) -> int:
+    """Return the number of samples that a partition file indexes, or raise ConfigError if they have moved."""
+    if isinstance(opened, LocalData):
+        raise ConfigError(
+            "partition: file indexes the samples of one data set, but these data come as tables or by party. "
+            "Pass one data set to from_torch or from_arrays, or name a table's column in data.party."
+        )
+    if opened.reordered:
+        raise ConfigError(
+            f"partition: file indexes the samples in their own order, but {opened.reordered}, or pass the "
+            "training and test sets to from_torch."
+        )
+    return len(opened.train)
+
+
 def pooling_warnings(config: Config, opened: Dataset | LocalData, unset: Collection[str]) -> tuple[str, ...]:
     """Return a warning if the parties mix several sites or files, or groups by the default partition."""
     if counts_parties(config) and "parties" not in unset:
-        return (f"the data name their {config.parties} parties: parties applies only with another partition",)
-    kind = "files" if config.data.name in ("files", "text") else "sites"
+        source = "the file names its" if config.partition.name == "file" else "the data name their"
+        return (f"{source} {config.parties} parties: parties applies only with another partition",)
+    kind = "files" if config.data.name in ("files", "text") and not has_party_column(config.data) else "sites"
     if isinstance(opened, LocalData):
         return _pooled(config, len(opened.parties), kind)
     # A data set with groups gets no warning if the user has chosen the partition, unless it is text.

@@ -71,6 +71,7 @@ _ARGUMENTS = {
     "cohort=poisson": {"rate": 0.9},
     "cohort=power_of_choice": {"size": 4, "candidates": 5},
     "exchange.transforms=clip": {"norm": 0.5},
+    "partition=file": {"path": "split.json"},
     "partition=sample": {"size": 4},
     "strategy=fedbuff": {"buffer": 4},
     "training.solver=cocoa": {"l2": 1.0},

@@ -1,5 +1,8 @@
 """The effects of the options for local training, data and the end of a run."""
 
+import json
+import tempfile
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -312,6 +315,19 @@ def each_party_draws_from_all_samples(probe):
     run = probe.run({"partition": {"name": "sample", "size": 16}, "training.batch_size": 16}, spy=True)
     assert {len(step.inputs) for step in run.steps} == {16}
     assert all(step.inputs[:, :SHARED].sum(0).count_nonzero() > SAMPLES for step in run.steps)
+
+
+@checks("partition=file")
+def each_party_trains_on_the_samples_that_the_file_lists(probe):
+    # No group of the data has these samples.
+    split = [list(range(party, SHARED, PARTIES)) for party in range(PARTIES)]
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "split.json")
+        path.write_text(json.dumps(split))
+        run = probe.run({"partition": {"name": "file", "path": str(path)}}, spy=True)
+    batches = [step.inputs[:, :SHARED].sum(0).nonzero().flatten().tolist() for step in run.steps]
+    assert batches
+    assert all(batch in split for batch in batches)
 
 
 @checks("partition=features")
