@@ -40,7 +40,7 @@ def read_partition(path: Path, samples: int) -> Partition:
 
     order = np.concatenate([np.array(indices, np.int64) for _, indices in parties])
     sizes = np.array([len(indices) for _, indices in parties])
-    names = tuple(name for name, _ in parties) if has_names else ()
+    names = tuple(str(name) for name, _ in parties) if has_names else ()
     return Partition(SlicedRows.of(order, sizes), names=names)
 
 

@@ -10,7 +10,8 @@ from PIL import Image
 import hpc_fl
 from hpc_fl.data import huggingface
 from hpc_fl.data.builtin.leaf import ALPHABET
-from hpc_fl.errors import DataError
+from hpc_fl.engine.assemble.data.party_data import read_divided
+from hpc_fl.errors import ConfigError, DataError
 from tests.unit.data.leaf_files import random_texts, resumed_from_format_8
 
 
@@ -157,3 +158,15 @@ def test_a_stored_run_keeps_its_random_test_windows(tmp_path, given):
     resumed, whole = resumed_from_format_8(config, data, tmp_path / "run", given=given)
     assert min(starts_in(data.as_in_format_8().test, "long")) < 100
     assert resumed.loss == whole.loss
+
+
+def test_a_partition_file_needs_the_whole_split_train(tmp_path):
+    datasets.DatasetDict(train=table(range(30)), test=table([31])).save_to_disk(tmp_path / "set")
+    (tmp_path / "split.json").write_text("[[0, 1], [29], [2]]")
+    data = {"name": "huggingface", "path": tmp_path / "set"}
+    config = hpc_fl.make_config(
+        {"data": data, "partition": {"name": "file", "path": tmp_path / "split.json"}}
+    )
+    assert read_divided(config)[0].parties == 3
+    with pytest.raises(ConfigError, match="taken out of the split train"):
+        read_divided(hpc_fl.make_config(config.tree(), ["data.holdout=0.1"]))
