@@ -9,7 +9,7 @@ set -euo pipefail
 
 root="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
 # A model and data that need no extra.
-train='hpc-fl train rounds=1 parties=2 partition=shuffle model=logistic data=synthetic'
+train='hpc-fl train rounds=1 parties=3 partition=shuffle model=logistic data=synthetic'
 declare -A features=(
     [openmpi]="$train -n 2"
     [data]='hpc-fl train rounds=1 data=digits'
@@ -17,10 +17,10 @@ declare -A features=(
     [report]="$train telemetry.report=true --run-dir run && test -f run/report.html"
     [mlflow]="MLFLOW_TRACKING_URI=file://\$PWD/store $train telemetry.mlflow=true && test -d store"
     [wandb]="$train telemetry.wandb=true --run-dir run && find . -name '*.wandb' | grep -q ."
-    [excel]='hpc-fl train rounds=1 parties=2 model=logistic data=files data.train=../table.xlsx'
+    [excel]='hpc-fl train rounds=1 parties=2 model=logistic data=files data.train=../table.xlsx data.target=died'
     [text]='hpc-fl train rounds=1 parties=2 partition=shuffle model=lstm training.steps=1 data=text data.tokenizer=..'
     [huggingface]='hpc-fl train rounds=1 parties=2 model=logistic data=huggingface data.path=../table.parquet'
-    [privacy]="$train -n 2 exchange.secure=true && $train training.dp.multiplier=1"
+    [privacy]="$train -n 2 exchange.secure={} && $train training.dp.multiplier=1"
     [encryption]="$train -n 3 comm.servers=1 exchange.secure.by=ckks && $train -n 3 comm.servers=1 exchange.secure.by=paillier"
     [gpu]="python -c 'import cupy' && hpc-fl doctor"
     [gpu12]="python -c 'import cupy'"
