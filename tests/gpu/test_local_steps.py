@@ -9,7 +9,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.engine.session import Session
-from hpc_fl.training.executors.loop import _is_finite
+from hpc_fl.training.executors.loop import is_finite_vector
 
 pytestmark = pytest.mark.standin
 
@@ -84,4 +84,4 @@ def test_finiteness_check_allocates_nothing_of_the_size_of_the_update(value):
     update = torch.full((100_000,), 3e38, device="cuda")
     update[777] = value
     with standin.capacity(4096):
-        assert _is_finite(update).item() == (value == 3e38)
+        assert is_finite_vector(update).item() == (value == 3e38)
