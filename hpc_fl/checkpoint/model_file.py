@@ -31,6 +31,8 @@ FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
 """The writer of each export format."""
 TIED: Final = "tied"
 """The key, in a best round's metadata, of the second result of :func:`without_tied`."""
+OWN_ON_SHARED_TEST: Final = "own models on shared test"
+"""Under ``evaluate.holdout``, the metadata's key for whether the own models get the shared test set."""
 SHARES_NOTHING: Final = "shares nothing"
 """In the metadata: the run has no global model, and the model's file has what every party started from."""
 PARTY_STATES: Final = "party states"

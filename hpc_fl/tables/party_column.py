@@ -56,8 +56,8 @@ class PartyColumn:
         if len(empty := np.flatnonzero(values.gaps)):
             where, _ = columns.place(int(empty[0]), columns.chosen[-1])
             raise DataError(
-                f"data.party: {path} has no {self.name!r} in {len(empty):,} rows, first in {where}. Fill in "
-                "the column, or remove those rows"
+                f"data.party: {path} has no {self.name!r} in {len(empty):,} rows, first in {where}. NA, "
+                "N/A and NULL count as missing too. Name those rows' party otherwise, or remove the rows"
             )
         codes = values.values.astype(np.int64)
         rows_by_code = np.split(np.argsort(codes, kind="stable"), np.cumsum(np.bincount(codes))[:-1])

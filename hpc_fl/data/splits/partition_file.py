@@ -45,11 +45,13 @@ def read_partition(path: Path, samples: int) -> Partition:
 
 
 def describe_coverage(partition: Partition, samples: int) -> str:
-    """Say how many of the ``samples`` are in several parties, and how many are in none."""
+    """Say how many of the ``samples`` are in several parties or in none, and whether a party repeats any."""
     owners = np.zeros(samples, np.int64)
     for rows in partition.rows:
         owners[np.unique(rows)] += 1
-    return f"{np.sum(owners > 1):,} samples in several parties, {np.sum(owners == 0):,} in none"
+    text = f"{np.sum(owners > 1):,} samples in several parties, {np.sum(owners == 0):,} in none"
+    repeats = partition.sizes.sum() - owners.sum()
+    return f"{text}, {repeats:,} repeated within a party" if repeats else text
 
 
 def _load(path: Path) -> Any:

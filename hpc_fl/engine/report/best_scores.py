@@ -1,9 +1,12 @@
 """Finds each run's best round for ``hpc-fl compare --round best``, and the data that chose that round."""
 
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from hpc_fl.checkpoint import layout
 from hpc_fl.checkpoint.files import DamagedError
+from hpc_fl.checkpoint.model_file import OWN_ON_SHARED_TEST, SHARES_NOTHING
 from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.core.telemetry.totals import VALIDATION_SCORES, Monitored, Totals, metric_values
 from hpc_fl.engine.report.folder import BestRound, RunRecords
@@ -18,7 +21,7 @@ def at_best_round(run: RunRecords) -> RunRecords:
     Raises:
         ConfigError: If the run's files do not tell which round is the best.
     """
-    monitored, best_round = _stored_choice(run)
+    monitored, best_round, meta = _stored_choice(run)
     if best_round is None:
         totals = Totals(monitored=monitored)
         for record in run.records:
@@ -31,21 +34,19 @@ def at_best_round(run: RunRecords) -> RunRecords:
             f"--round best: {run.path} has no best round, because it has recorded no finite "
             f"{monitored.name}. Leave that run out, or use --round last."
         )
-    best = BestRound(History(scored), monitored, _validation_keys(run, scored[-1]))
+    best = BestRound(History(scored), monitored, _validation_keys(run, scored[-1], meta))
     at_best = replace(run, best=best)
     at_best.history = run.history
     return at_best
 
 
-def _stored_choice(run: RunRecords) -> tuple[Monitored, int | None]:
-    """Return the score that the run has monitored, and the round whose model it has kept as the best."""
+def _stored_choice(run: RunRecords) -> tuple[Monitored, int | None, Mapping[str, Any]]:
+    """Return the monitored score, the round whose model is kept as the best, and a checkpoint's metadata."""
     root = RunDir(run.path).checkpoints
     try:
-        if (kept := layout.best_folder(root)) is not None:
-            manifest = read_manifest(kept)
-            return Monitored(*manifest.meta["monitor"]), manifest.round
-        last = root / layout.folder_name(max(layout.rounds(root)))
-        return Monitored(*read_manifest(last).meta["monitor"]), None
+        kept = layout.best_folder(root)
+        manifest = read_manifest(kept or root / layout.folder_name(max(layout.rounds(root))))
+        return Monitored(*manifest.meta["monitor"]), manifest.round if kept else None, manifest.meta
     except (DamagedError, OSError, KeyError, ValueError) as error:
         raise ConfigError(
             f"--round best: {root} has no checkpoint that says which score the run has monitored. Put the "
@@ -53,15 +54,16 @@ def _stored_choice(run: RunRecords) -> tuple[Monitored, int | None]:
         ) from error
 
 
-def _validation_keys(run: RunRecords, record: Record) -> frozenset[str]:
+def _validation_keys(run: RunRecords, record: Record, meta: Mapping[str, Any]) -> frozenset[str]:
     """Return the keys of the record's scores that come from ``evaluate.holdout``."""
     config = run.configuration
-    # Under secure aggregation, the own models are scored on the shared test set.
-    if not config.get("evaluate", {}).get("holdout") or config.get("exchange", {}).get("secure"):
+    if not config.get("evaluate", {}).get("holdout"):
         return frozenset()
     keys = [*record, *metric_values(record)]
-    held_out = [key for key in keys if key in VALIDATION_SCORES or key.startswith("own_")]
-    # A run without a global model repeats its own models' scores under the plain names.
-    if "own_loss" in record and record["own_loss"] == record["loss"] and "validation_loss" not in record:
-        held_out += [key.removeprefix("own_") for key in held_out]
+    held_out = [key for key in keys if key in VALIDATION_SCORES]
+    # Checkpoints up to format 16 lack the entry. Secure aggregation prefers the shared test set.
+    if not meta.get(OWN_ON_SHARED_TEST, config.get("exchange", {}).get("secure")):
+        held_out += [key for key in keys if key.startswith("own_")]
+        if meta.get(SHARES_NOTHING):  # Such a run repeats its own models' scores under the plain names.
+            held_out += [key.removeprefix("own_") for key in held_out]
     return frozenset(held_out)

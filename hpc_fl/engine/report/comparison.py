@@ -12,11 +12,7 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Final, Self
 
 from hpc_fl.core.telemetry.totals import METRICS
-from hpc_fl.engine.report.groups import (
-    MEASURES,
-    RunGroup,
-    metric_names,
-)
+from hpc_fl.engine.report.groups import AT_BEST_ROUND, MEASURES, RunGroup, metric_names
 from hpc_fl.engine.report.summary import Columns, Summary
 from hpc_fl.errors import ConfigError
 
@@ -58,7 +54,8 @@ class Requirement:
         A user's metric that one of ``groups`` has recorded needs no ``metrics/`` before its name.
         """
         bare_names = [name.removeprefix(METRICS) for name in metric_names(groups)]
-        measures = list(dict.fromkeys([*MEASURES, *bare_names]))
+        at_best = AT_BEST_ROUND if any(group.best_rounds for group in groups) else ()
+        measures = list(dict.fromkeys([*MEASURES, *at_best, *bare_names]))
         match = _REQUIREMENT.fullmatch(text)
         try:
             if match is None or not (match[1] in measures or match[1].startswith(METRICS)):
@@ -86,7 +83,8 @@ class Requirement:
             return self.measure
         users_metric = METRICS + self.measure
         if self.measure not in MEASURES:
-            return users_metric
+            is_built_in = self.measure in AT_BEST_ROUND and not group.has_score(users_metric)
+            return self.measure if is_built_in else users_metric
         # A built-in score that was recorded as NaN has to fail.
         lacks_built_in = not group.has_score(self.measure) and all(map(isnan, group.values(self.measure)))
         return users_metric if lacks_built_in and group.has_score(users_metric) else self.measure

@@ -17,6 +17,7 @@ from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import (
     FUNCTION_STATE,
     PARTY_MODEL_PREFIXES,
+    OWN_ON_SHARED_TEST,
     PARTY_STATES,
     SHARES_NOTHING,
     TIED,
@@ -310,6 +311,8 @@ class Checkpointer:
             layout[SHARES_NOTHING] = True
         if context.shares_nothing or context.server is not None:
             layout[PARTY_STATES] = context.config.parties
+        if context.config.evaluate.holdout and self._rounds.own_test is not None:
+            layout[OWN_ON_SHARED_TEST] = self._rounds.own_test.shared
         return layout
 
     def _lazy_snapshot(

@@ -95,6 +95,12 @@ def test_a_list_of_lists_decides_the_number_of_parties_of_built_in_data():
     assert "by_party" not in records_of(Path("run"))[0]
 
 
+def test_the_header_counts_the_samples_that_a_party_repeats():
+    write_split([[0, 0, 0, 1], [1, 2]])
+    train(FILE, "data={name: synthetic, samples: 20, shape: [4]}")
+    assert started()["facts"]["partition"].endswith("2 repeated within a party)")
+
+
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -173,6 +173,7 @@ def test_compare_takes_the_scores_of_the_best_round_in_every_file(keeps_best, ca
     assert best is not records[-1]
     summaries = [Path("table.md"), Path("table.tex"), Path("table.csv")]
     require = [f"loss>={best['loss'] - 1e-9}", f"loss<={best['loss'] + 1e-9}"]
+    require.append(f"validation_loss<={best['validation_loss'] + 1e-9}")
     files = {"summary": summaries, "csv": Path("runs.csv"), "curves": Path("curves.csv")}
     compare([Path("run")], round_="best", require=require, baseline=Path("run"), tolerance=0, **files)
 
@@ -197,11 +198,13 @@ def test_compare_says_which_data_chose_each_round_and_marks_the_own_models_holdo
     train(personal, run_dir="runs/personal")
     train(personal, "evaluate.holdout=null", run_dir="runs/shared_test")
     train("training.personal=['*']", run_dir="runs/unshared")
+    train(personal, "partition=features", "parties=3", run_dir="runs/by_features")
     compare([Path("runs")], round_="best", csv=Path("runs.csv"), summary=[Path("table.md")])
     assert {Path(row["run"]).name: (row["chosen_on"], row["validation"]) for row in rows_of("runs.csv")} == {
         "plain": ("test", "validation_accuracy validation_loss"),
         "personal": ("validation", "validation_accuracy validation_loss own_accuracy own_loss"),
         "shared_test": ("test", ""),
+        "by_features": ("test", "validation_accuracy validation_loss"),
         "unshared": ("validation", "accuracy loss own_accuracy own_loss"),
     }
     notes = Path("table.md").read_text().replace("\\", "")

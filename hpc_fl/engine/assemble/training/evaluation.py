@@ -24,7 +24,7 @@ from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.assemble.training.own_models import choose_own_test
 from hpc_fl.engine.assemble.training.score_sample import full_score_cost, plan_party_scoring
 from hpc_fl.engine.assemble.training.work import targets_of
-from hpc_fl.engine.rounds.monitor import OWN, VALIDATION
+from hpc_fl.engine.rounds.monitor import OWN
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.strategies import Ensemble, Strategy
 from hpc_fl.training.evaluation.ensemble import EnsembleEvaluator
@@ -209,7 +209,7 @@ def _knows_watched_scores(context: RunContext) -> bool:
     elif context.config.stop is not None and context.config.stop.accuracy is not None:
         return False
     monitor = context.config.evaluate.monitor
-    return monitor is None or monitor in known or monitor.removeprefix(OWN).removeprefix(VALIDATION) in known
+    return monitor is None or monitor in known or monitor.removeprefix(OWN) in known
 
 
 def _masking(context: RunContext) -> ScoreMasking | None:

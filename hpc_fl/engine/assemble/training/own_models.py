@@ -7,6 +7,7 @@ from math import ceil
 from typing import Final
 
 from hpc_fl.config.modes import Mode
+from hpc_fl.core.telemetry.totals import VALIDATION_SCORES
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.rounds.monitor import OWN, SIGNS, VALIDATION
@@ -107,7 +108,9 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
     elif is_private(config):
         yield f"{uses_mean}, which have no noise"
     elif test is not None:
-        name = (monitor or context.default_score).removeprefix(VALIDATION)
+        name = monitor or context.default_score
+        if name in VALIDATION_SCORES:
+            name = name.removeprefix(VALIDATION)
         yield f"{uses_mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
     else:
         yield f"{uses_mean}, which are not scored (evaluate.parties)"
