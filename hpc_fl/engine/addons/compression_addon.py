@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from hpc_fl.collectives.node_link import MOST_SHARE, NodeLink, has_known_saving
     from hpc_fl.collectives.sharded import Sharded
     from hpc_fl.compression.registry import CODECS
-    from hpc_fl.engine.assemble.exchanges.compressed import make_payload_exchange, make_reduced_exchange
-    from hpc_fl.engine.plan.auto_codec import measured_choice
     from hpc_fl.engine.rounds.start_ahead import StartAhead, Train
     from hpc_fl.exchange.payloads import PayloadExchange
     from hpc_fl.exchange.personal_sparsity import PersonalSparsifier

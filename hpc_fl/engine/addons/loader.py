@@ -9,13 +9,13 @@ from typing import Any, Final
 
 from hpc_fl.core.lazy import lazy_homes
 
-_LOADING: Final = RLock()
-"""Ranks may be threads. Two that enter one package through different modules can deadlock on import locks."""
+IMPORTING: Final = RLock()
+"""Hold this lock to import in a function. Ranks that are threads can otherwise deadlock on a package."""
 
 
 def load_built_in(name: str) -> Any:
     """Import ``module:attribute`` of hpc_fl, or the module itself if the attribute is empty."""
-    with _LOADING:
+    with IMPORTING:
         return resolve_name(f"hpc_fl.{name}")
 
 
@@ -41,6 +41,6 @@ def on_first_use(add_on: str) -> Callable[[str], Any]:
 @cache
 def _import_homes(add_on: str) -> dict[str, ModuleType]:
     """Import all names of an add-on, and return the module that each comes from."""
-    with _LOADING:
+    with IMPORTING:
         homes = lazy_homes(add_on)
         return {name: __import__(home, fromlist=[name]) for name, home in homes.items()}

@@ -10,7 +10,7 @@ from functools import cached_property
 from importlib import import_module
 from math import ceil
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import torch
 from rich.table import Table
@@ -25,7 +25,6 @@ from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.addons import pipeline_addon, untraced_addon
 from hpc_fl.engine.advice.disk import disk_space
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
@@ -48,6 +47,10 @@ from hpc_fl.parallel.memory import tensor_sizes
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.training.evaluation.measure import BATCH_BYTES
 from hpc_fl.training.objectives.objective import mean_loss
+
+if TYPE_CHECKING:
+    from hpc_fl.parallel.traced.plan import Plan
+    from hpc_fl.parallel.untraced.plan import UntracedPlan
 
 _CPU: Final = torch.device("cpu")
 
@@ -148,7 +151,7 @@ class MemoryPlan:
         return plan_split(task, self.buffers.footprint(), world=solo())
 
     @property
-    def stages(self) -> pipeline_addon.Plan | untraced_addon.UntracedPlan:
+    def stages(self) -> Plan | UntracedPlan:
         """The division of the model into stages."""
         return self.split.plan
 

@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.accept import FIRST_CALL, how_to_accept
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.engine.addons import compression_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import flatten_whole, undone_before_placement
@@ -134,7 +134,9 @@ def place_model(
     counted = with_parties(asked, len(parties.sizes))
     choice = None
     if asked.exchange.codec.name == "auto":
-        choice = compression_addon.measured_choice(counted, built.shared_shapes, declare(world, SPEED))
+        with IMPORTING:
+            from hpc_fl.engine.plan.auto_codec import measured_choice
+        choice = measured_choice(counted, built.shared_shapes, declare(world, SPEED))
     config = with_codec(counted, choice)
     hook = partial(watching_hook, callbacks, transport)
     algorithm = plan_algorithm(config, components, transport.size, built.module, choice, hook)

@@ -16,7 +16,8 @@ from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
-from hpc_fl.engine.addons import compression_addon, gossip_addon, privacy_addon, vertical_addon
+from hpc_fl.engine.addons import compression_addon, gossip_addon, privacy_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
@@ -173,7 +174,9 @@ def _measures_noise(context: RunContext) -> bool:
 
 def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
     if context.config.mode is Mode.VERTICAL:
-        return vertical_addon.make_vertical(context, _common_arguments(context, measured))
+        with IMPORTING:
+            from hpc_fl.engine.assemble.vertical import make_vertical
+        return make_vertical(context, _common_arguments(context, measured))
     if context.config.mode is Mode.GOSSIP:
         return _gossip(context, measured)
     strategy = make_strategy(context.config)  # A new instance, on which the set-up has left no state.

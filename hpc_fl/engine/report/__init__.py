@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from hpc_fl.core.background import submit
 from hpc_fl.errors import HpcFlError
@@ -17,9 +17,6 @@ if TYPE_CHECKING:
     from hpc_fl.engine.report.html import Plots
 
 __all__ = ["write_report"]
-
-SITE_FILE: Final = "site.jsonl"
-"""The file with a site's own records."""
 
 
 def write_report(run_dir: Path) -> Path:

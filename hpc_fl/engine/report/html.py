@@ -15,10 +15,10 @@ from hpc_fl.core.own_files import require_own
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.core.versions import public_command
 from hpc_fl.engine.addons.loader import load_sites
-from hpc_fl.engine.report import SITE_FILE, drawing, figures, membership, roofline, staleness
+from hpc_fl.engine.report import drawing, figures, membership, roofline, staleness
 from hpc_fl.engine.report.canvas import GENERATOR, Figure, plotting, png, svg
 from hpc_fl.engine.report.folder import RunRecords, read_run
-from hpc_fl.engine.rundir import DATA, RunDir
+from hpc_fl.engine.rundir import DATA, SITE_FILE, RunDir
 from hpc_fl.errors import HpcFlError, listed
 
 REPORT_FILE: Final = "report.html"

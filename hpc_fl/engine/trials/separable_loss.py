@@ -10,7 +10,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
 from hpc_fl.data import Dataset
 from hpc_fl.data.stores.on_demand import example_of
-from hpc_fl.engine.addons import pipeline_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.errors import MicrobatchError
 from hpc_fl.models.state.undo import trial
 from hpc_fl.training.objectives.losses import Loss, batch_loss
@@ -50,7 +50,9 @@ def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset
 def _is_own_mean(model: FlatModel, dataset: Dataset) -> bool:
     if model.call.additive:
         return True
-    return pipeline_addon.own_class_weights(model, example_of(dataset.train, 2, model.device)) is not None
+    with IMPORTING:
+        from hpc_fl.training.pipeline.own_loss_check import own_class_weights
+    return own_class_weights(model, example_of(dataset.train, 2, model.device)) is not None
 
 
 @torch.no_grad()

@@ -7,9 +7,10 @@ from typing import Any, Final
 
 from pydantic import BaseModel, TypeAdapter
 
-from hpc_fl.engine.report import SITE_FILE, canvas
+from hpc_fl.engine.report import canvas
 from hpc_fl.engine.report.canvas import INK, Axes, Figure, curve, grid, integer_ticks, legend
 from hpc_fl.engine.report.folder import RunRecords, ScoreFields, read_events, validated
+from hpc_fl.engine.rundir import SITE_FILE
 
 _PANELS: Final = {"auroc": "AUROC, with its 95% interval", "accuracy": "accuracy", "loss": "loss"}
 

@@ -12,8 +12,8 @@ from hpc_fl.core.telemetry.events import Event, Notice, RoundFinished, RunFinish
 from hpc_fl.core.telemetry.jsonl import JsonlSink
 from hpc_fl.engine.agreement.base import OwnReport
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.report import SITE_FILE, write_report
-from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.report import write_report
+from hpc_fl.engine.rundir import SITE_FILE, RunDir
 from hpc_fl.sites.scores.site_scores import site_file_name
 from hpc_fl.training.evaluation.scores import Scores
 from hpc_fl.training.evaluation.targets import target_record

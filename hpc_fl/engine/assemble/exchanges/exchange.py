@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -11,9 +12,11 @@ from torch import Tensor
 
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
+from hpc_fl.config import Config
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.addons import compression_addon, privacy_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.exchanges.dense import DENSE, make_dense_exchange
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
@@ -71,17 +74,20 @@ def make_exchange(context: ExchangeContext) -> Exchange:
         options["failing"] = config.attack.parties
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
-    if config.comm.servers or config.exchange.carrier not in ("dense", "allgather"):
-        build = compression_addon.make_reduced_exchange
-    elif config.exchange.carrier == "allgather":
-        build = compression_addon.make_payload_exchange
-    else:
-        build = make_dense_exchange
-    plain = partial(build, context)
+    plain = partial(_builder(config), context)
     if config.exchange.secure is not None or config.exchange.noise is not None:
         float_sum = partial(_float_sum, context)
         return privacy_addon.make_private_exchange(context, options, plain=plain, float_sum=float_sum)
     return plain(options | {"transforms": make_transforms(context)})
+
+
+def _builder(config: Config) -> Callable[[ExchangeContext, dict[str, Any]], Exchange]:
+    if config.exchange.carrier == "dense" and not config.comm.servers:
+        return make_dense_exchange
+    with IMPORTING:
+        from hpc_fl.engine.assemble.exchanges.compressed import make_payload_exchange, make_reduced_exchange
+    gathers = config.exchange.carrier == "allgather" and not config.comm.servers
+    return make_payload_exchange if gathers else make_reduced_exchange
 
 
 def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:

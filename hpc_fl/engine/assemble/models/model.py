@@ -38,7 +38,7 @@ from hpc_fl.core.packed import inner_tensors, is_packed
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.signatures import signature
 from hpc_fl.core.slots import as_bytes, named_tensors
-from hpc_fl.engine.addons import untraced_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.data.reading import empty_batch
 from hpc_fl.engine.plan.components import component, make_strategy, personal_patterns
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
@@ -177,7 +177,9 @@ def make_module(
             hold_frozen_norms(module, exempt=_with_shared_buffers(module, before.tensors))
         keep_resident(module, room or {})
         if deferred and choose_split(config).kind is SplitKind.UNTRACED:
-            start_lending(module, untraced_addon.largest_layer_bytes(module, config.parallel.total))
+            with IMPORTING:
+                from hpc_fl.parallel.untraced.layers import largest_layer_bytes
+            start_lending(module, largest_layer_bytes(module, config.parallel.total))
         if config.calls_model:
             with watching_memory(module) if has_residents(module) else nullcontext():
                 tried = try_module(config, dataset, module, device, before)

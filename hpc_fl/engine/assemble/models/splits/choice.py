@@ -10,7 +10,7 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.split_choice import SplitKind, choose_split
-from hpc_fl.engine.addons import pipeline_addon, untraced_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.models.fit import single_layers_fit
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.parallel.memory import Footprint
@@ -32,16 +32,16 @@ def plan_split(
     free = _least_free(task, len(options.devices), world)
     choice = choose_split(config)
     if choice.kind is SplitKind.UNTRACED and options.stages > 1:  # Only a trace can shard a single stage.
-        return untraced_addon.PlannedUntraced(
-            task, untraced_addon.untraced_plan(task, options, free, groups), setting=choice.setting
-        )
+        with IMPORTING:
+            from hpc_fl.engine.assemble.models.splits.untraced import PlannedUntraced, untraced_plan
+        return PlannedUntraced(task, untraced_plan(task, options, free, groups), setting=choice.setting)
 
+    with IMPORTING:
+        from hpc_fl.engine.assemble.models.splits import traced
     with single_layers_fit(task.workers.devices[0]):
-        example = pipeline_addon.example_batch(task)
-        plan = pipeline_addon.local_traced_plan(task, example, options, free)
-        return pipeline_addon.PlannedTraced(
-            task, pipeline_addon.agreed_traced_plan(task, plan, example, groups)
-        )
+        example = traced.example_batch(task)
+        plan = traced.local_traced_plan(task, example, options, free)
+        return traced.PlannedTraced(task, traced.agreed_traced_plan(task, plan, example, groups))
 
 
 def _options(config: Config, workers: Workers) -> PipelineOptions:

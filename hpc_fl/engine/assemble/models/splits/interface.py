@@ -10,7 +10,6 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.engine.addons import pipeline_addon, untraced_addon
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.parallel.workers import Workers
@@ -19,6 +18,10 @@ from hpc_fl.training.executors.loop import Backward
 
 if TYPE_CHECKING:
     from rich.table import Table
+
+    from hpc_fl.parallel.display import TimelineEntry
+    from hpc_fl.parallel.traced.plan import Plan
+    from hpc_fl.parallel.untraced.plan import UntracedPlan
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,7 @@ class PlannedSplit(Protocol):
     """A split whose cuts are chosen, and whose tensors are not yet on their devices."""
 
     @property
-    def plan(self) -> pipeline_addon.Plan | untraced_addon.UntracedPlan:
+    def plan(self) -> Plan | UntracedPlan:
         """The layers and the predicted memory of each stage."""
 
     def warnings(self) -> Iterator[str]:
@@ -86,7 +89,5 @@ class Stages(Protocol):
     def make_backward(self, model: FlatModel, store: PartyStore, work: LocalWork) -> Backward:
         """Return the function that runs a batch forward and backward."""
 
-    def last_step(
-        self,
-    ) -> tuple[list[pipeline_addon.TimelineEntry], list[pipeline_addon.TimelineEntry]] | None:
+    def last_step(self) -> tuple[list[TimelineEntry], list[TimelineEntry]] | None:
         """Return a pipeline's planned and measured timeline, or None. The party's ranks must all call it."""
