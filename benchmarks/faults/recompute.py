@@ -17,8 +17,9 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.spans import Spans
-from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble import make_rounds
 from hpc_fl.engine.rounds import RoundState
+from hpc_fl.engine.session.context import make_context
 
 Trajectory = dict[int, Models]
 """The models by the number of completed rounds."""

@@ -21,8 +21,8 @@ from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.compression.specs import GOSSIP_RATIO
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.engine.plan.components import make_decentralised
-from hpc_fl.engine.plan.topology import make_schedule
+from hpc_fl.engine.features.gossip.choice import make_decentralised
+from hpc_fl.engine.features.gossip.topology import make_schedule
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip import HierarchicalMixer, Mixer
 from hpc_fl.gossip.rules import GossipRun

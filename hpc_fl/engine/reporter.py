@@ -6,7 +6,6 @@ from typing import Any
 from hpc_fl.core.telemetry.events import Notice, Recorder, RoundFinished
 from hpc_fl.engine.advice.notices import (
     EvaluationWatch,
-    MixingWatch,
     ReplicationWatch,
     gather_causes,
     logit_warnings,
@@ -52,9 +51,12 @@ class RoundReporter:
         self._records = records
         self._recorder = recorder
         self._last_round = last_round
+        of_features = (
+            feature.make_watch(context.config, regrouped=regrouped) for feature in context.features
+        )
         self._watches = (
             ReplicationWatch(context.config.elastic, regrouped=regrouped),
-            MixingWatch(),
+            *filter(None, of_features),
             EvaluationWatch(context.config),
         )
 

@@ -15,7 +15,7 @@ from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry import read_jsonl
-from hpc_fl.engine.rounds import GossipRounds
+from hpc_fl.engine.features.gossip.rounds import GossipRounds
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies import MODEL

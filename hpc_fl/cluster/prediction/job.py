@@ -29,14 +29,15 @@ from hpc_fl.data import Dataset, LocalData, as_dataset
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble import make_model, make_partition
 from hpc_fl.engine.assemble.data.party_data import make_parties, read_divided
+from hpc_fl.engine.features.gossip.choice import make_decentralised
+from hpc_fl.engine.features.gossip.topology import make_schedule
 from hpc_fl.engine.parties.parties import natural_names
 from hpc_fl.engine.plan.auto_codec import ruled_out_codecs
 from hpc_fl.engine.plan.cohort import make_cohort
 from hpc_fl.engine.plan.collective import sparse_scheme
-from hpc_fl.engine.plan.components import make_decentralised, make_strategy
+from hpc_fl.engine.plan.components import make_strategy
 from hpc_fl.engine.plan.data.moving import local_obstacle
 from hpc_fl.engine.plan.data.placing import round_loads
-from hpc_fl.engine.plan.topology import make_schedule
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
 

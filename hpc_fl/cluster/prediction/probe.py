@@ -33,7 +33,7 @@ from hpc_fl.config.codecs import SECTIONS
 from hpc_fl.config.data import unset_division
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.core.versions import git_commit
-from hpc_fl.engine.assemble import make_context
+from hpc_fl.engine.session.context import make_context
 
 _REPEATS: Final = 7
 _TIMES: Final = 4

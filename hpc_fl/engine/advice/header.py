@@ -8,8 +8,6 @@ import torch
 
 from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.compression.four_bits import short_name
-from hpc_fl.config import Config
-from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.training.loss import loss_name
@@ -23,7 +21,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
     config = context.config
     choice = context.executor_choice
     return {
-        **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
+        **{topic: text for feature in context.features for topic, text in feature.facts(context).items()},
         "data": str(context.parties),
         "partition": _describe_partition(context),
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,
@@ -101,11 +99,3 @@ def describe_codec(algorithm: Algorithm, *, brief: bool = False) -> str:
     if algorithm.why_codec:
         remarks.append(algorithm.why_codec.removeprefix(f"{name}: "))
     return f"{name} ({'; '.join(remarks)})" if remarks else name
-
-
-def _describe_topology(schedule: gossip_addon.Schedule, config: Config) -> str:
-    if config.exchange.compresses:  # The gap bounds only uncompressed mixing.
-        return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g})"
-    rounds = schedule.rounds_to_consensus()
-    promise = "no promise of consensus" if rounds is None else f"1/1000 of the distance in {rounds} rounds"
-    return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g}, {promise})"

@@ -31,10 +31,11 @@ from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole
 from hpc_fl.engine.assemble.models.splits.choice import plan_split
 from hpc_fl.engine.assemble.models.splits.interface import PlannedSplit, SplitTask
 from hpc_fl.engine.assemble.models.splits.party_ranks import require_party_size
+from hpc_fl.engine.features.choose import choose_features
 from hpc_fl.engine.plan.algorithm import plan_algorithm
 from hpc_fl.engine.plan.components import make_components
 from hpc_fl.engine.plan.models.devices import main_device, make_workers
-from hpc_fl.engine.plan.models.footprint import BEST_ROUND_ROOM, Need, RunBuffers
+from hpc_fl.engine.plan.models.footprint import BEST_ROUND_ROOM, Need, RunBuffers, with_features
 from hpc_fl.engine.plan.resolve import with_collective, with_parties
 from hpc_fl.engine.plan.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.plan.training.loss import make_loss
@@ -100,7 +101,8 @@ class MemoryPlan:
         config, opened = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
-        components = make_components(config)
+        features = choose_features(config)
+        components = make_components(config, features)
         config = with_collective(config, components, self.ranks)
         self._device = main_device(config, 0)
         self._workers = make_workers(config, 0)
@@ -125,7 +127,8 @@ class MemoryPlan:
         self._hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
         algorithm = plan_algorithm(self._config, components, peers, self._built.module)
         hosted = ceil_div(self._config.parties, self._hosts)  # On the busiest rank.
-        self.buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, algorithm)
+        buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, algorithm)
+        self.buffers = with_features(buffers, features)
 
     @property
     def is_split(self) -> bool:

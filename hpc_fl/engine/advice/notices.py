@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, inf, isclose
-from statistics import fmean
 from typing import Any, Final
 
 import torch
@@ -27,9 +25,7 @@ from hpc_fl.config.schema import CheckpointSection
 from hpc_fl.core.packed import packed_keys
 from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
 from hpc_fl.core.telemetry.ledger import RECOVERY, REPLICATION
-from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
-from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.advice.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.placed_model import PlacedModel
@@ -51,11 +47,6 @@ from hpc_fl.training.objectives.losses import Loss, NegativeLogLikelihood
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 from hpc_fl.training.rounding import FLOAT32_ADVICE, SIXTEEN_BITS
 
-_MEASUREMENTS: Final = 5
-"""The number of recent values of ``mixing_share`` that are averaged."""
-_ACCURACY_GAP: Final = 0.02
-_LOSS_GAP: Final = 0.05
-"""The own models differ from their mean if their accuracy, or in proportion their loss, is this far off."""
 _SLOW_EVALUATION: Final = 0.25
 _SLOW_EVALUATIONS: Final = 2.0
 """The seconds of one evaluation and of all so far, below which their cost is not worth a notice."""
@@ -79,6 +70,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
+    for feature in context.features:
+        yield from feature.notices(context)
     yield from _on_streaming(context.algorithm)
     if config.training.local is not None and keeps_metrics_private(config):
         yield "training.local: only the loss is recorded, because other metrics would describe single parties"
@@ -232,24 +225,6 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
             "a party's updates, so a persistent attacker gains influence. The median does not allow that."
         )
 
-    if context.schedule is None:
-        return
-    if strategy.spec.family != "gossip":
-        yield f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
-    yield from context.schedule.notes
-    algorithm = context.algorithm
-    codec = algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
-    run, choice = gossip_addon.choose_gossip(
-        context.config, algorithm.decentralised, codec, context.model.shared, context.schedule
-    )
-    for text in gossip_addon.warnings_of(run, choice, measures_mixing=True):
-        yield f"warning: {text}"
-    if exchange.method == "squeeze":
-        yield (
-            "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "
-            "consensus on a static topology."
-        )
-
 
 def accuracy_warnings(config: Config, algorithm: Algorithm) -> Iterator[str]:
     """Yield a warning for the kinds of run that lose over 3 points in ``benchmarks.compression``."""
@@ -349,47 +324,6 @@ def logit_warnings(transport: Transport, scores: Scores, *, is_local: bool) -> I
                 "the model's output is above 0 for every test target of 0. If its outputs are "
                 "probabilities and no logits, the scores are wrong: return torch.logit(outputs, 1e-6)."
             )
-
-
-class MixingWatch:
-    """Warns once if compressed gossip hardly mixes, and the parties' own models score unlike their mean."""
-
-    def __init__(self) -> None:
-        self._shares: deque[float] = deque(maxlen=_MEASUREMENTS)
-        self._has_warned = False
-
-    def notices(self, record: Mapping[str, Any]) -> Iterator[Notice]:
-        """Count a round's record, and yield the warning when it is due."""
-        if "mixing_share" in record:
-            self._shares.append(record["mixing_share"])
-        if self._has_warned or len(self._shares) < _MEASUREMENTS or "loss" not in record:
-            return
-        share = fmean(self._shares)
-        if share < gossip_addon.LEAST_MIXING and (symptom := _disagreement(record)):
-            self._has_warned = True
-            yield Notice(
-                f"warning: the parties' own models hardly mix: {symptom}. Gossip ({describe_gossip(record)}) "
-                f"moves them {max(share, 0):.1%} as far towards their neighbours as it would without a "
-                "codec. Start a run with another exchange.codec, such as fourbit or bf16. "
-                "If you have set exchange.gossip.step or exchange.gossip.method, remove them first."
-            )
-
-
-def _disagreement(record: Mapping[str, Any]) -> str:
-    """Describe how the own models of an evaluated round differ from their mean, or return "" if hardly."""
-    if "model_loss" not in record:  # They are not scored.
-        return f"their distance from the mean model is {record['consensus_distance']:.3g}"
-
-    if "accuracy" in record:
-        key, gap = "accuracy", _ACCURACY_GAP
-    else:
-        key, gap = "loss", _LOSS_GAP * record["loss"]
-    party_score = record[f"model_{key}"]["mean"]
-    mean_model_score = record[key]
-    about = "about " if "estimated" in record else ""
-    of_sample = " on a sample" if f"model_{key}" in record.get("sampled", ()) else ""
-    text = f"their {key} is {party_score:.4f}{of_sample}, and the mean model's {about}{mean_model_score:.4f}"
-    return text if abs(party_score - mean_model_score) > abs(gap) else ""
 
 
 class ReplicationWatch:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from hpc_fl.core.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from hpc_fl.engine.assemble.context import RunContext, make_context
+    from hpc_fl.engine.assemble.context import RunContext
     from hpc_fl.engine.assemble.data.reading import make_dataset, read_data
     from hpc_fl.engine.assemble.models.model import make_model
     from hpc_fl.engine.assemble.rounds import make_rounds
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 __all__ = [
     "COHORTS",
     "RunContext",
-    "make_context",
     "make_dataset",
     "make_model",
     "make_partition",

@@ -1,98 +1,83 @@
-"""Builds the objects that a run needs on one rank, apart from its rounds.
-
-:mod:`hpc_fl.engine.plan.resolve` lists the steps that lead from the configuration ``asked`` to the final one.
-"""
+"""The objects that a run has on one rank, and the hooks through which a feature adds to them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial
-from math import ceil
-from typing import Any
-
-import torch
-from torch import nn
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
 
 from hpc_fl import data
-from hpc_fl.checkpoint.agreement import all_problems
 from hpc_fl.checkpoint.identity import ModelIdentity
-from hpc_fl.comm.control import allgather_json
-from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import FAILURE, SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.accept import ROUNDED_DATA, SHARED_ATTRIBUTES, how_to_accept
-from hpc_fl.config.ambiguous import require_clear_settings
-from hpc_fl.config.compatibility.methods import why_no_weight
-from hpc_fl.config.modes import Mode
-from hpc_fl.config.section import Custom
-from hpc_fl.config.training import ScheduleSection
-from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.flat import FlatModel, Segment
+from hpc_fl.core.telemetry.events import Notice
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
-from hpc_fl.data.arrays import as_run_data
-from hpc_fl.data.precision import find_blurred, with_float64
-from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.addons import gossip_addon
+from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.assemble.data.online import Online
-from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.reading import read_data
-from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
-from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.splits.interface import Stages
-from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
-from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
-from hpc_fl.engine.assemble.privacy import as_trial, make_model_guard, make_secret_cohort
-from hpc_fl.engine.assemble.scheduler import in_virtual_time
-from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.work import (
-    make_work,
-    measure_speeds,
-    require_usable_groups,
-    steps_per_party,
-)
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.assemble.placed_model import PlacedModel
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
-from hpc_fl.engine.plan.cohort import make_cohort
-from hpc_fl.engine.plan.components import has_parameter, make_components
-from hpc_fl.engine.plan.data.classes import with_classes
-from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
-from hpc_fl.engine.plan.data.moving import TrainingPlacement, place_training
-from hpc_fl.engine.plan.data.refusals import require_usable_data
+from hpc_fl.engine.plan.components import Placement
+from hpc_fl.engine.plan.data.moving import TrainingPlacement
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.plan.data.site_division import require_no_other_division, with_sites_as_parties
-from hpc_fl.engine.plan.models.devices import main_device
-from hpc_fl.engine.plan.resolve import with_collective, with_training
-from hpc_fl.engine.plan.stable_rate import with_stable_rate
-from hpc_fl.engine.plan.training.ambiguity import require_one_reading
-from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
-from hpc_fl.engine.plan.training.function import (
-    evaluation_function,
-    local_function,
-    server_function,
-    why_no_epsilon,
+from hpc_fl.engine.plan.models.footprint import RunBuffers
+from hpc_fl.engine.plan.training.dp_sgd import (
+    forecast_local_work,
 )
-from hpc_fl.engine.plan.training.group_memory import with_group_size
-from hpc_fl.engine.trials.attributes import attribute_rules, find_state
-from hpc_fl.engine.trials.module import BuiltModule, takes_float64
-from hpc_fl.engine.trials.separable_loss import require_separable_loss
-from hpc_fl.engine.trials.users_loss import with_users_loss
-from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
-from hpc_fl.training.determinism import deterministic_cudnn
-from hpc_fl.training.evaluation.function import EvaluationFunction, IsolatedFunction, PartyAccess
 from hpc_fl.training.evaluation.function_scores import FunctionScorer
+from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
-from hpc_fl.training.objectives.losses import LossFunction
+from hpc_fl.training.party_attributes import AttributeRules
 from hpc_fl.training.server_function import ServerFunction
 
-_Opened = data.Dataset | data.LocalData
+
+@dataclass(frozen=True, kw_only=True)
+class ExecutorContext:
+    """The inputs that all executors of a run share on this rank.
+
+    Attributes:
+        config: The configuration, in which the executor is chosen and the noise is calibrated.
+        store: The samples of the parties that this rank may train.
+        sizes: The number of samples of every party.
+        stages: The split of the model over devices, or None.
+        transport: The ranks among which updates are sent.
+        ledger: Counts the bytes that are sent.
+        record: Counts the noisy gradients of DP-SGD.
+        guard: Checks the main thread's model in a run with noise, and is None otherwise.
+        function: The user's local training function, if any.
+        party_names: The parties' names by id for that function, if they have any.
+        accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
+        attributes: The rules for what a party's steps set in the model's attributes, if they can set any.
+        resumed: Whether the run has begun, perhaps in a release whose vmap executor took more models.
+    """
+
+    config: Config
+    store: data.PartyStore
+    sizes: data.source.Int64Array
+    stages: Stages | None
+    transport: Transport
+    ledger: Ledger
+    record: PrivacyRecord
+    guard: privacy_addon.ModelGuard | None = None
+    function: LocalFunction | None = None
+    party_names: tuple[str, ...] = ()
+    accepted: frozenset[str] = frozenset()
+    attributes: AttributeRules | None = None
+    resumed: bool = False
+
+    def forecast(self, work: LocalWork) -> None:
+        """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
+        forecast_local_work(self.config, work, self.sizes, self.store.party_ids, self.record)
 
 
 @dataclass(frozen=True)
@@ -115,7 +100,7 @@ class RunContext:
         executor: Trains the hosted parties.
         executor_choice: The executor's name, and the reason for it.
         own_model: Whether the user passed a model factory instead of ``config.model``.
-        schedule: The mixing matrices of a gossip run, or None for a run with a global model.
+        features: The run's features, such as gossip.
         online: Reloads the data under ``data.online``.
         stages: The split of the model over devices or ranks, or None.
         spans: Times the phases of a round.
@@ -149,7 +134,7 @@ class RunContext:
     executor: Executor
     executor_choice: auto.ExecutorChoice
     own_model: bool
-    schedule: gossip_addon.Schedule | None
+    features: Sequence[SetUpHooks]
     online: Online
     stages: Stages | None
     spans: Spans
@@ -197,367 +182,81 @@ class RunContext:
         return self.executors.record
 
 
-def make_context(asked: Config, world: Transport, spans: Spans, **arguments: Any) -> RunContext:
-    """Return only the context of :func:`assemble_run`, for a caller that gives no advice."""
-    context, _ = assemble_run(asked, world, spans, **arguments)
-    return context
-
-
-def assemble_run(
-    asked: Config,
-    world: Transport,
-    spans: Spans,
-    *,
-    model: Callable[[], nn.Module] | None = None,
-    dataset: data.DataLike | None = None,
-    placement: tuple[Sequence[int], ...] | None = None,
-    before: ResumeInfo = NEW_RUN,
-    open_data: Callable[[Callable[[], _Opened]], _Opened] = lambda read: read(),
-    min_sites: int = 0,
-    kept: KeptModule | None = None,
-    local: LocalFunction | None = None,
-    evaluate: EvaluationFunction | None = None,
-    loss: LossFunction | None = None,
-    server: ServerFunction | None = None,
-    unset: Sequence[str] = (),
-    own_schedule: ScheduleSection | None = None,
-    callbacks: Sequence[Callback] = (),
-    on_built: Callable[[BuiltModule], None] = lambda _: None,
-) -> tuple[RunContext, PlacedModel]:
-    """Build the data, the model and the executor of a run on this rank. Every rank must call this.
-
-    Args:
-        asked: The configuration as the user wrote it. It must be equal on all ranks, except for ``data``
-            under ``data.local``.
-        world: All ranks of the run.
-        spans: Times the phases of a round.
-        model: A model factory to use instead of ``asked.model``.
-        dataset: A data set, or a function that returns one, to use instead of ``asked.data``.
-        placement: Each rank's party ids. None balances the ranks by the parties' numbers of samples.
-        before: The preprocessing, parties and split with which a resumed run began.
-        open_data: Calls the function that reads this rank's data, within the limits of the sites' policies.
-        min_sites: The fewest contributing ranks that a site's policy demands.
-        kept: Has the module of an earlier session, which is used again unless the model is split.
-        local: The local training function from Python, if any.
-        evaluate: The evaluation function from Python, if any.
-        loss: The loss function from Python, if any.
-        server: The server function from Python, if any.
-        unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
-        own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
-        callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
-        on_built: May change the module's values, before all ranks get those of rank 0.
-
-    Returns:
-        The context, and the placed model. The latter holds the trial's outputs, so a run should not keep it.
-
-    Raises:
-        ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
-            larger than the number of parties, or the data's preparation leaves noise without an epsilon.
-    """
-    if not before.resumed:
-        require_clear_settings(asked)
-    components = make_components(asked)
-    if not before.resumed:  # A resumed run keeps its collective, whose residuals are in the checkpoint.
-        asked = with_collective(asked, components, world.size)
-    if asked.mode is Mode.VERTICAL and not before.resumed:  # The sites would first compare their ids.
-        require_guarantee(asked, [VERTICAL_NO_BOUND])
-    transport, party = divide_ranks(asked, world)
-    party = None if party is None else declare(party, SPLIT_MODEL)
-    own_model = model is not None or isinstance(asked.model, Custom)
-    reader = data_reader(asked, dataset, before)
-    given = _FromPython(
-        model is not None,
-        local_function(asked, local),
-        server_function(asked, server),
-        own_schedule,
-        callbacks,
-    )
-    evaluate = evaluation_function(asked, evaluate)
-
-    def read(round_: int) -> _Opened:
-        round_data = open_data(
-            lambda: with_classes(asked, _as_begun(reader(round_), before), own_model=own_model)
-        )
-        return with_float64(round_data, built.dtype) if float64 else round_data
-
-    float64 = False  # `read` sees the change below, so data that are reloaded get the model's precision.
-
-    # 1. Open the data, and divide them among the parties.
-    device = main_device(asked, world.local_rank)
-    opened = read(0)
-    if not before.resumed:
-        require_usable_data(asked, opened, own_model=own_model)
-        if not asked.data.local:  # Rank 0's settings count.
-            unset_by_lead = allgather_json(world, unset)[0]
-            if dataset is None:
-                require_no_other_division(asked, opened, unset_by_lead)
-            asked = with_sites_as_parties(asked, opened, unset_by_lead)
-    parties_of = partial(make_parties, asked, unset=unset, own_model=own_model, components=components)
-    parties = parties_of(opened, transport, device, placement, before)
-    try:
-        if not before.resumed:
-            require_guarantee(asked, parties.unbounded)
-
-        # 2. Build the module.
-        built = module_for_parties(asked, components, model, parties, world, kept, before)
-        on_built(built)
-        built = with_users_loss(asked, built, parties.dataset, loss, resumed=before.resumed)
-
-        # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
-        # standardised, which float32 holds well.
-        if takes_float64(built.module) and parties.recipe is None and parties.linked is None:
-            parties.close()
-            float64 = True
-            parties = parties_of(with_float64(opened, built.dtype), transport, device, placement, before)
-        if not before.resumed and built.dtype == torch.float32:
-            _require_precision(asked, opened.name, parties, world, float64=float64)
-        del opened  # The parties hold what they need, so the rest of the data can be freed.
-
-        # 3. Put the model on its devices, and build the local training.
-        with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
-            placed = place_model(
-                asked, components, built, parties, world, transport, party, before, callbacks
-            )
-            context = _with_training(placed, read, world, transport, party, spans, given)
-        if evaluate is not None:
-            context = replace(context, scorer=_make_scorer(context, evaluate))
-        context.parties.start()
-    except BaseException:
-        parties.close()
-        raise
-    return replace(context, min_sites=min_sites, before=before), placed
-
-
-def _require_precision(
-    config: Config, name: str, parties: Parties, world: Transport, *, float64: bool
-) -> None:
-    """Raise DataError on all ranks if float32 erases differences in the data of any (collective)."""
-    if parties.private or ROUNDED_DATA in config.accept:  # The check reads the samples without noise.
-        return
-    only_as_loader = parties.stores is not None and not parties.stores.converts
-    blurred = parties.blurred or find_blurred([parties.dataset.train], only_as_loader=only_as_loader)
-    problem = " ".join(blurred.problems(name, float64=float64))
-    if problem:
-        problem += f" {how_to_accept(ROUNDED_DATA, config.accept)}"
-    if problems := all_problems(declare(world, FAILURE), problem, f"rank {world.rank} cannot use its data"):
-        raise DataError(problems)
-
-
-def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionScorer:
-    config = context.config
-    if context.stages is not None:
-        evaluate = context.stages.around(evaluate)
-    parties = PartyAccess(
-        context.model, context.buffers, context.parties.store, context.work, config.training.batches
-    )
-    return FunctionScorer(
-        function=IsolatedFunction(
-            evaluate, context.model, config.seed, parties, seeds_numpy=context.work.seeds_numpy
-        ),
-        test=context.parties.test,
-        store=context.parties.judged,
-        device=context.model.input_device,
-        batch_size=config.evaluate.batch_size or config.training.batch_size,
-        as_loader=config.training.batches == "loader",
-        cast_for=context.model.module if config.training.batches is None else None,
-        scores_parties=config.evaluate.parties,
-        has_made_no_call=not config.calls_model,
-        transport=context.transport,
-        ledger=context.ledger,
-    )
-
-
-def _as_begun(opened: _Opened, before: ResumeInfo) -> _Opened:
-    """Return the data with the samples that the run began with."""
-    earlier = opened.as_in_format_8 if before.earlier_windows and isinstance(opened, data.Dataset) else None
-    return opened if earlier is None else earlier()
-
-
-def data_reader(
-    config: Config, dataset: data.DataLike | None, before: ResumeInfo
-) -> Callable[[int], _Opened]:
-    """Return the function that opens the run's data as they are before a round."""
-    if dataset is None:
-        return lambda round_: read_data(config, round_, before=before)
-    if callable(dataset) and not unwrapped_advice(dataset):
-        takes_round = has_parameter(dataset, "round_")
-        return lambda round_: data.function(dataset, {"round_": round_} if takes_round else {})
-    given = as_run_data(dataset, "dataset")
-    if config.data.online and (isinstance(given, data.Dataset) or given.named is not None):
-        raise ConfigError(
-            "data.online: got a data set, which cannot be read again. Pass a function that returns one."
-        )
-    return lambda _: given
-
-
 @dataclass(frozen=True)
-class _FromPython:
-    """The user's arguments on this rank besides the configuration; see :func:`assemble_run`."""
+class ExchangeContext(RunContext):
+    """A run's context, and what only its exchange needs. Build it as ``ExchangeContext(**vars(context))``.
 
-    own_model: bool
-    local: LocalFunction | None
-    server: ServerFunction | None
-    schedule: ScheduleSection | None
-    callbacks: Sequence[Callback]
+    Attributes:
+        fragment: The consecutive parameters that the exchange covers, if it does not cover all shared ones.
+        opened: Decides whether a secure sum may be opened.
+        is_lean: Whether the working model serves as the outbox, and as the second buffer of its residual.
+    """
 
+    fragment: Sequence[Segment] = ()
+    opened: OpenedSums = field(default_factory=OpenedSums)
+    is_lean: bool = False
 
-def _with_training(
-    placed: PlacedModel,
-    read: Callable[[int], _Opened],
-    world: Transport,
-    transport: Transport,
-    party: Transport | None,
-    spans: Spans,
-    given: _FromPython,
-) -> RunContext:
-    """Add the cohort, the local work and the executor to a placed model."""
-    parties = placed.parties
-    flat = placed.flat
-    algorithm = placed.algorithm
-    record = PrivacyRecord()
-    # An unusable graph is reported before the executors are timed, which can take minutes.
-    schedule = None
-    if placed.config.exchange.topology is not None:
-        schedule = gossip_addon.make_schedule(
-            placed.config,
-            algorithm.decentralised,
-            transport,
-            parties.placement,
-            parties.node_names,
-            resumed=placed.before.resumed,
-        )
-    # Record each reason for which no epsilon holds in this run.
-    for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
-        record.no_bound(reason)
+    @property
+    def segments(self) -> Sequence[Segment]:
+        """The parameters that the exchange covers."""
+        return self.fragment or self.model.shared_segments
 
-    # The rule that draws each round's parties.
-    secret = make_secret_cohort(placed.config, world)
-    drawn = secret or make_cohort(placed.config, parties.sizes)
-    cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
-
-    # The local training.
-    ledger = Ledger()
-    buffers = make_local_buffers(placed.config, flat, ledger, shares_nothing=placed.built.shares_nothing)
-    buffers.mail.why_no_weight = why_no_weight(placed.config)
-    guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
-    accepted = placed.before.accepted.union(placed.config.accept)
-    # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
-    state_costs_privacy = secret is not None and secret.rate is None
-    with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
-        found = find_state(
-            placed.config,
-            placed.built,
-            flat,
-            parties,
-            placed.before,
-            accepted,
-            state_costs_privacy=state_costs_privacy,
-        )
-        config, work, choice = _plan_training(placed, cohort, record, transport, given)
-    may_have_state = bool(found.names) or SHARED_ATTRIBUTES in config.accept
-    training_placement, store = place_training(
-        config, algorithm.strategy, parties, flat, work, given.callbacks, transport, found.names
-    )
-    attributes = attribute_rules(
-        placed.config,
-        parties,
-        placed.before,
-        transport,
-        accepted,
-        found,
-        visits=config.rounds * cohort.expected(),
-        moves=training_placement.division is not None,
-        is_stateless=state_costs_privacy and not may_have_state,
-        has_callbacks=bool(given.callbacks),
-    )
-    executors = ExecutorContext(
-        config=config,
-        store=store,
-        sizes=parties.sizes,
-        stages=placed.stages,
-        transport=transport,
-        ledger=ledger,
-        record=record,
-        guard=guard,
-        function=given.local,
-        party_names=parties.names,
-        accepted=accepted,
-        attributes=attributes,
-        resumed=placed.before.resumed,
-    )
-
-    def after_reload(sizes: Int64Array) -> Cohort:
-        """Renew the privacy forecast, and return the cohort rule for the parties' new ``sizes``."""
-        executors.forecast(work)
-        return secret or make_cohort(config, sizes)
-
-    nodes = ceil(world.size / world.local_size)
-    return RunContext(
-        config=config,
-        algorithm=algorithm,
-        world=world,
-        transport=transport,
-        party=party,
-        parties=parties,
-        model=flat,
-        buffers=buffers,
-        cohort=cohort,
-        work=work,
-        executor=make_executor(executors, flat, work, buffers),
-        executors=executors,
-        identity=placed.identity,
-        drawn=drawn,
-        executor_choice=choice,
-        own_model=given.own_model,
-        training_placement=training_placement,
-        own_hooks=placed.buffers.own_hooks,
-        own_callbacks=bool(given.callbacks),
-        server=given.server,
-        checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
-        schedule=schedule,
-        ledger=ledger,
-        online=Online(config, read, parties, transport, flat.device, after_reload, record),
-        stages=placed.stages,
-        spans=spans,
-        build_fallback=placed.built.fallback,
-    )
+    @property
+    def hosted(self) -> Sequence[int]:
+        """The ids of the parties that this rank hosts."""
+        return self.parties.placement[self.transport.rank]
 
 
-def _plan_training(
-    placed: PlacedModel,
-    cohort: Cohort,
-    record: PrivacyRecord,
-    transport: Transport,
-    given: _FromPython,
-) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
-    """Resolve the local work, its noise and its executor, and return the configuration that names them."""
-    config = placed.config
-    parties = placed.parties
-    flat = placed.flat
-    built = placed.built
-    stages = placed.stages
+class Watch(Protocol):
+    """Reads a run's records on rank 0, and says what the user should change."""
 
-    work = make_work(config, placed.algorithm.strategy, built, parties, transport, given.schedule)
-    require_one_reading(config, built, work.loss, parties, transport, placed.before)
-    work = work if given.own_model else with_stable_rate(work, config, parties.store, transport)
-    work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
-    require_usable_groups(work.optimizer, flat)
-    speeds = config.training.speeds
-    if config.training.steps_by is not None and speeds is None:
-        speeds = measure_speeds(flat, parties, work, transport)
-        work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training.steps, speeds)))
-    require_separable_loss(config, flat, work.loss, parties.dataset)
+    def notices(self, record: Mapping[str, Any]) -> Iterator[Notice]:
+        """Count a round's record, and yield any notice that is due."""
 
-    multiplier = noise_multiplier(config, work, parties.sizes, cohort, record, transport)
-    choice = choose_executor(
-        config,
-        flat,
-        parties.store,
-        work,
-        transport,
-        sizes=parties.sizes,
-        expected=cohort.expected(),
-        split=stages is not None,
-        own_callbacks=bool(given.callbacks),
-    )
-    return with_training(config, speeds, multiplier, choice), work, choice
+
+class SetUpHooks:
+    """What a feature adds to the set-up of a run. Every rank calls these hooks, in this order.
+
+    The defaults add nothing. A hook that returns None leaves the work to another feature, or to the core.
+    """
+
+    def place_parties(
+        self,
+        config: Config,
+        placement: Placement,
+        loads: Int64Array,
+        names: Sequence[str],
+        transport: Transport,
+        *,
+        resumed: bool,
+    ) -> Placement:
+        """Return each rank's parties, given a balanced ``placement`` and each party's work in a round."""
+        return placement
+
+    def count_buffers(self, buffers: RunBuffers) -> RunBuffers:
+        """Return the model-sized buffers of a rank that has this feature."""
+        return buffers
+
+    def prepare(self, placed: PlacedModel, world: Transport, transport: Transport) -> None:
+        """Build what needs the parties and the model. This precedes the timing of the executors."""
+
+    def make_rounds(self, context: RunContext, metrics: UserMetrics | None) -> Rounds | None:
+        """Build the rounds, if the feature is a mode of training."""
+        return None
+
+    def make_watch(self, config: Config, *, regrouped: bool) -> Watch | None:
+        """Build a watch over the records. ``regrouped`` says that the ranks have changed during the run."""
+        return None
+
+    def notices(self, context: RunContext) -> Iterable[str]:
+        """Yield a sentence for each consequence of the settings that the user may not expect."""
+        return ()
+
+    def facts(self, context: RunContext) -> Mapping[str, str]:
+        """Return the first lines of the run's header, by topic."""
+        return {}
+
+
+def first_answer[Answer](answers: Iterable[Answer | None]) -> Answer | None:
+    """Return the first result of a hook that is not None."""
+    return next((answer for answer in answers if answer is not None), None)

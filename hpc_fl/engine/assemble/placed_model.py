@@ -35,7 +35,7 @@ from hpc_fl.engine.plan.data.data_privacy import guards_model
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.plan.models.devices import is_distributed, main_device, make_workers
 from hpc_fl.engine.plan.models.float64 import keeps_float64
-from hpc_fl.engine.plan.models.footprint import RunBuffers
+from hpc_fl.engine.plan.models.footprint import CountsBuffers, RunBuffers, with_features
 from hpc_fl.engine.plan.resolve import with_codec, with_parties, with_split
 from hpc_fl.engine.plan.step_ahead import watching_hook
 from hpc_fl.engine.plan.training.function import trained_by_function
@@ -127,6 +127,7 @@ def place_model(
     party: Transport | None,
     before: ResumeInfo,
     callbacks: Sequence[Callback],
+    features: Sequence[CountsBuffers],
 ) -> PlacedModel:
     """Plan the algorithm, check that the model fits, and put it whole or split on this rank's devices."""
     workers = make_workers(asked, world.local_rank)
@@ -145,6 +146,7 @@ def place_model(
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
     through_host = passes_through_host(config, transport)
     buffers = RunBuffers(config, built, device, hosted, transport.size, algorithm, own_hooks, through_host)
+    buffers = with_features(buffers, features)
     footprint = buffers.footprint()
     if workers is None:  # The model stays whole on one device.
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))

@@ -11,21 +11,18 @@ import torch
 
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
+from hpc_fl.comm.gate.kinds.updates import SELECTION_SCORES
 from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
-from hpc_fl.engine.addons import compression_addon, gossip_addon, privacy_addon
+from hpc_fl.engine.addons import compression_addon, privacy_addon
 from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
-from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.context import ExchangeContext, RunContext, first_answer
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
-from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
-from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
@@ -45,20 +42,19 @@ from hpc_fl.engine.callbacks.freezing import FrozenLayers, UnfrozenLayers
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.messages import ServerMessages
 from hpc_fl.engine.callbacks.state_restart import StateRestart
-from hpc_fl.engine.plan.components import make_decentralised, make_strategy
+from hpc_fl.engine.plan.components import make_strategy
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.models import lean
 from hpc_fl.engine.rounds import GlobalModelRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.exchange import Exchange
-from hpc_fl.exchange.robust.consensus import RobustConsensusEvaluator
 from hpc_fl.privacy.opened import OpenedSums
-from hpc_fl.strategies import MODEL, DiLoCo, Distil, Strategy
+from hpc_fl.strategies import DiLoCo, Distil, Strategy
 from hpc_fl.strategies.dual import Dual
 from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
 from hpc_fl.training.context import Round, with_round
-from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Evaluator
+from hpc_fl.training.evaluation.evaluate import Evaluator
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics
 from hpc_fl.training.executor import LocalBuffers
@@ -108,13 +104,8 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         rounds.callbacks = CallbackGroup([server, *rounds.callbacks.members])
     if (guard := context.executors.guard) is not None:
         rounds.is_private = True
-        reset = (
-            cast(gossip_addon.GossipRounds, rounds).reset_params
-            if context.config.mode is Mode.GOSSIP
-            else lambda: None
-        )
         checks = privacy_addon.ModelChecks(
-            guard, checks_updates=context.config.training.dp is None, reset_params=reset
+            guard, checks_updates=context.config.training.dp is None, reset_params=rounds.reset_params
         )
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
     # This is the noise that the codec causes, and not that of differential privacy.
@@ -176,9 +167,9 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
     if context.config.mode is Mode.VERTICAL:
         with IMPORTING:
             from hpc_fl.engine.assemble.vertical import make_vertical
-        return make_vertical(context, _common_arguments(context, measured))
-    if context.config.mode is Mode.GOSSIP:
-        return _gossip(context, measured)
+        return make_vertical(context, common_arguments(context, measured))
+    if rounds := first_answer(feature.make_rounds(context, measured) for feature in context.features):
+        return rounds
     strategy = make_strategy(context.config)  # A new instance, on which the set-up has left no state.
     if context.algorithm.streams:
         return _streaming(context, cast(DiLoCo, strategy), measured)
@@ -186,7 +177,7 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
 
 
 @contextmanager
-def _trying_evaluator(context: RunContext) -> Iterator[None]:
+def trying_evaluator(context: RunContext) -> Iterator[None]:
     """Surround the building of an evaluator, which scores the initial model and tries its metrics."""
     work = context.work
     numpy_seed = seeded_numpy(key(work.seed, Stream.EVALUATION), enabled=work.seeds_numpy)
@@ -194,7 +185,7 @@ def _trying_evaluator(context: RunContext) -> Iterator[None]:
         yield
 
 
-def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[str, Any]:
+def common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[str, Any]:
     """Return the arguments of :class:`Rounds`."""
     return {
         "model": context.model,
@@ -225,7 +216,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     )
 
     # Collect the arguments that only some runs have.
-    arguments: dict[str, Any] = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
+    arguments: dict[str, Any] = common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
     if config.exchange.own_elements and isinstance(exchange, compression_addon.PayloadExchange):
         encoder = exchange.encoders["update"]
@@ -257,7 +248,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     measure = Measure(
         model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, batch_size
     )
-    with _trying_evaluator(context):
+    with trying_evaluator(context):
         evaluator = make_global_evaluator(context, strategy, metrics)
     return GlobalModelRounds(
         samples=parties.sizes,
@@ -320,43 +311,6 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
         yield DualityGap(context.executor, opened, present_parties(context))
 
 
-def _gossip(context: RunContext, metrics: UserMetrics | None) -> gossip_addon.GossipRounds:
-    assert context.schedule is not None
-    strategy = make_decentralised(context.config)
-    transport = declare(context.transport, PARTY_MODELS)
-    exchange_context = replace(ExchangeContext(**vars(context)), transport=transport)
-    consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
-    with _trying_evaluator(context):
-        evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
-    exchange = gossip_addon.make_gossip_exchange(exchange_context, strategy, context.schedule)
-    estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
-    # Only a method that takes a damped step may mix too little, and needs the probe that measures it.
-    takes_full_step = exchange.mixers[MODEL].method in ("dense", "direct", "clipped", "pairwise")
-    codec = context.algorithm.inspect_codec(context.model.shared_segments, context.config.seed)
-    run, choice = gossip_addon.choose_gossip(
-        context.config, strategy, codec, context.model.shared, context.schedule
-    )
-    return gossip_addon.GossipRounds(
-        samples=context.parties.sizes,
-        work=context.work,
-        strategy=strategy,
-        exchange=exchange,
-        evaluator=evaluator,
-        own_test=evaluator.own_test,
-        initial_scores=evaluator.initial,
-        mean_model=gossip_addon.EstimatedMeanModel(evaluator) if estimates else None,
-        choice={
-            **gossip_addon.recorded_choice(context.config, strategy, run, choice),
-            **gossip_addon.recorded_momentum(run, choice),
-        },
-        probe=None
-        if takes_full_step
-        else gossip_addon.MixingProbe(transport, context.ledger, context.parties.placement),
-        transforms=make_transforms(exchange_context),
-        **_common_arguments(context, metrics),
-    )
-
-
 def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | None) -> StreamingRounds:
     model = context.model
     steps = context.work.steps.steps
@@ -382,7 +336,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     ]
     local = context.config.exchange.error_feedback.local
     strategy = with_round(strategy, Round(lookahead=fragments[0].exchange.lookahead))
-    with _trying_evaluator(context):
+    with trying_evaluator(context):
         evaluator = make_evaluator(Evaluator, context, metrics)
     return StreamingRounds(
         transport=context.transport,
@@ -394,5 +348,5 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
         ledger=context.ledger,
         last=context.config.rounds,
         **weighting_arguments(context, strategy),
-        **_common_arguments(context, metrics),
+        **common_arguments(context, metrics),
     )

@@ -16,7 +16,8 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.text_input import decode
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.addons import asynchrony_addon
-from hpc_fl.engine.assemble.training.executor import ExecutorContext, make_executor
+from hpc_fl.engine.assemble.context import ExecutorContext
+from hpc_fl.engine.assemble.training.executor import make_executor
 from hpc_fl.engine.rounds.asynchronous.scheduler import ArrivalScheduler, Scheduler
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies.fedasync import STALENESS_DISCOUNTS

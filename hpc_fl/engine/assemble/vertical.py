@@ -6,8 +6,7 @@ from functools import partial
 from typing import Any
 
 from hpc_fl.compression.registry import CODECS
-from hpc_fl.engine.assemble.context import RunContext
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.context import ExchangeContext, RunContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.engine.parties.parties import Alignment

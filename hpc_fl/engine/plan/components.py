@@ -7,26 +7,46 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
+from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import CodecSection
-from hpc_fl.config.compatibility.elastic import rank_per_party_problem
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import Segment
 from hpc_fl.core.signatures import signature
+from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.errors import CodecError, ConfigError
-from hpc_fl.strategies import DPSGD, Decentralised, DiLoCo, Strategy
+from hpc_fl.strategies import Decentralised, DiLoCo, Strategy
 from hpc_fl.strategies.delay import momentum_of
 from hpc_fl.training.optim import OptimizerSpec
 
 _RUN_ARGUMENTS: Final = ("round_", "columns", "run_config")
 """What a user's function may ask for: the finished rounds, each party's columns, and the configuration."""
+
+
+Placement = tuple[Sequence[int], ...]
+"""Each rank's party ids."""
+
+
+class PlacesParties(Protocol):
+    """The hook of a feature that is needed while the data are divided."""
+
+    def place_parties(
+        self,
+        config: Config,
+        placement: Placement,
+        loads: Int64Array,
+        names: Sequence[str],
+        transport: Transport,
+        *,
+        resumed: bool,
+    ) -> Placement: ...
 
 
 @dataclass(frozen=True)
@@ -35,15 +55,15 @@ class Components:
 
     Attributes:
         strategy: The server's strategy; see :func:`make_strategy`.
-        decentralised: The gossip strategy; see :func:`make_decentralised`.
         own_codec: The user's codec, or None for a built-in one.
         personal: The name patterns of the personal parameters, which each party keeps for itself.
+        features: The run's features, which may rearrange the parties.
     """
 
     strategy: Strategy
-    decentralised: Decentralised
     own_codec: Codec | None
     personal: tuple[str, ...]
+    features: Sequence[PlacesParties]
 
     @property
     def streams(self) -> bool:
@@ -57,7 +77,7 @@ class Components:
         return self.strategy.is_of_family("outer_optimizer") and bool(momentum_of(self.strategy))
 
 
-def make_components(config: Config) -> Components:
+def make_components(config: Config, features: Sequence[PlacesParties] = ()) -> Components:
     """Construct the strategy and a user's codec, once each.
 
     Raises:
@@ -68,10 +88,7 @@ def make_components(config: Config) -> Components:
         with _as_config_error():
             own_codec = component(config.exchange.codec, "exchange.codec")()
     strategy = make_strategy(config)
-    decentralised = make_decentralised(config)
-    if config.elastic.enabled and decentralised.pairwise:  # The configuration cannot tell that of a user's.
-        raise ConfigError(f"--elastic: {rank_per_party_problem(config)}")
-    return Components(strategy, decentralised, own_codec, personal_patterns(config, strategy))
+    return Components(strategy, own_codec, personal_patterns(config, strategy), features)
 
 
 def make_strategy(config: Config) -> Strategy:
@@ -80,20 +97,11 @@ def make_strategy(config: Config) -> Strategy:
         return Strategy()
     optimizer = config.training.optimizer.name
     strategy: Strategy = component(config.strategy, "strategy", optimizer=optimizer)()
-    _require_strategy_type(strategy, Strategy, config.strategy, "exchange.topology, which it is for")
+    require_strategy_type(strategy, Strategy, config.strategy, "exchange.topology, which it is for")
     return strategy
 
 
-def make_decentralised(config: Config) -> Decentralised:
-    """Construct the gossip strategy. It is D-PSGD for ``fedavg``, and for a run without a topology."""
-    if config.exchange.topology is None or config.strategy.spec.family not in ("gossip", "custom"):
-        return DPSGD()
-    strategy: Decentralised = component(config.strategy, "strategy")()
-    _require_strategy_type(strategy, Decentralised, config.strategy, "no exchange.topology")
-    return strategy
-
-
-def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
+def require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
     """Raise ConfigError unless a user's strategy is a ``kind``. ``instead`` is advice for the other kind."""
     if isinstance(section, Custom) and not isinstance(strategy, kind):
         is_other_kind = isinstance(strategy, Strategy | Decentralised)

@@ -1,4 +1,4 @@
-"""The training modes: rounds with a global model, streaming, gossip and vertical federated learning."""
+"""The training modes: rounds with a global model, streaming and vertical federated learning."""
 
 from typing import TYPE_CHECKING
 
@@ -7,7 +7,6 @@ from hpc_fl.core.lazy import lazy_exports
 if TYPE_CHECKING:
     from hpc_fl.engine.rounds.deadline import RoundDeadline
     from hpc_fl.engine.rounds.global_model import GlobalModelRounds
-    from hpc_fl.engine.rounds.gossip import GossipRounds
     from hpc_fl.engine.rounds.registry import RoundState
     from hpc_fl.engine.rounds.rounds import Rounds
     from hpc_fl.engine.rounds.streaming import StreamingRounds
@@ -15,7 +14,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "GlobalModelRounds",
-    "GossipRounds",
     "RoundDeadline",
     "RoundState",
     "Rounds",

@@ -192,6 +192,9 @@ class Rounds(ABC):
     def restart_estimate(self) -> None:  # noqa: B027 - most modes estimate nothing
         """Continue :meth:`estimate` as a run would that resumes now. Every rank must call it."""
 
+    def reset_params(self) -> None:  # noqa: B027 - most modes never take ``params`` from the module
+        """Compute ``params`` again, without what an evaluation has written. Every rank must call it."""
+
     def state(self) -> RoundState:
         """Return the state for a checkpoint, valid until the next round. Every rank must call it."""
         return self.registry.state()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from importlib.util import find_spec
 
 import torch
@@ -23,7 +22,7 @@ from hpc_fl.engine.rundir import DATA, GIVEN, OWN_FOLDERS, RunDir
 
 
 def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...]) -> None:
-    """Write a run's configuration, versions, preprocessing and topology. One rank per folder calls this.
+    """Write a run's configuration, versions and preprocessing. One rank per folder calls this.
 
     ``given`` names the objects that came from Python rather than from the configuration.
     """
@@ -42,10 +41,6 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
 
     if context.parties.recipe is not None and not folder.recipe.exists():
         replace_durably(folder.recipe, context.parties.recipe.dumps().encode())
-    if context.schedule is not None and context.world.rank == 0:
-        hosts = {party: rank for rank, ids in enumerate(context.parties.placement) for party in ids}
-        ranks = [hosts[party] for party in range(context.config.parties)]
-        replace_durably(folder.topology, json.dumps({**context.schedule.describe(), "ranks": ranks}).encode())
 
 
 def write_own_recipe(folder: RunDir, parties: Parties) -> None:

@@ -41,7 +41,6 @@ from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.commit import SENT
 from hpc_fl.elastic.rescue import remove_rescues
-from hpc_fl.engine.addons import gossip_addon
 from hpc_fl.engine.advice.header import describe_run, header_of
 from hpc_fl.engine.advice.link_saving import warn_of_full_link
 from hpc_fl.engine.advice.notices import cluster_notices, model_notices, run_notices
@@ -49,15 +48,17 @@ from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_rounds
-from hpc_fl.engine.assemble.context import assemble_run
+from hpc_fl.engine.assemble.context import first_answer
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
+from hpc_fl.engine.assemble.run import Given, Settled, assemble_run
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores, stored_initial_scores
+from hpc_fl.engine.features.choose import choose_features
 from hpc_fl.engine.federation import Federation
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.outcome import Outcome
@@ -183,25 +184,28 @@ class Session:
                 dataset = elastic.opened
 
             # 3. Build the parties' data, the model and the local training.
-            self.context, placed = assemble_run(
-                agreed,
-                transport,
-                Spans(self._trace),
+            self._features = choose_features(agreed)
+            from_python = Given(
                 model=model,
                 dataset=dataset,
-                placement=placement,
-                before=self._before,
-                open_data=agreement.open_data,
-                min_sites=agreement.min_sites,
-                kept=None if elastic is None else elastic.module,
                 local=local,
                 evaluate=evaluate,
                 loss=loss,
                 server=server,
-                unset=unset_division(config),
-                own_schedule=config.training.schedule,
                 callbacks=self._callbacks,
+                schedule=config.training.schedule,
+                unset=unset_division(config),
+            )
+            settled = Settled(
+                before=self._before,
+                placement=placement,
+                kept=None if elastic is None else elastic.module,
                 on_built=partial(self._load_frozen, transport.rank),
+                open_data=agreement.open_data,
+                min_sites=agreement.min_sites,
+            )
+            self.context, placed = assemble_run(
+                agreed, transport, Spans(self._trace), self._features, from_python, settled
             )
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
@@ -421,6 +425,8 @@ class Session:
 
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, context, given)
+            for feature in self._features:
+                feature.write_beginning(folder, context)
         write_own_recipe(folder, context.parties)
 
         recovering = self._recovery.repeated
@@ -445,7 +451,8 @@ class Session:
         commits = self._recovery.make_commits(context, rounds, rounds_done)
         optional = privacy, limits, audit, score_sharing, self._own_report, copies
         callbacks = [callback for callback in (*optional, *self._callbacks, commits) if callback is not None]
-        federation = Federation(
+        loop = first_answer(feature.loop for feature in self._features) or Federation
+        federation = loop(
             context, rounds, storage.checkpoints, self._recorder, callbacks, regrouped=recovering
         )
         # The rounds call the hooks that act inside a round, and the loop calls the others.
@@ -555,8 +562,7 @@ class Session:
         facts = describe_run(self.context)
         if self._unreached:
             facts["untrained"] = f"{few(self._unreached)} (the loss does not use that head's output)"
-        if self.federation.barrier != "":  # It is empty unless this is gossip among several ranks.
-            facts["barrier"] = gossip_addon.barrier_fact(self.federation.barrier, self.federation.rounds)
+        facts |= self.federation.facts()
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         monitor = self.federation.monitor if config.evaluate.monitor else None
         self._recorder.emit(

@@ -17,8 +17,8 @@ from hpc_fl.config.values import write_value
 from hpc_fl.data import DataLike, Dataset
 from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.addons.run_hooks import run_hooks
-from hpc_fl.engine.assemble.context import data_reader
 from hpc_fl.engine.assemble.models.model import make_module
+from hpc_fl.engine.assemble.run import data_reader
 from hpc_fl.engine.plan.data.data_privacy import split_rule
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.plan.models.devices import main_device

@@ -30,7 +30,8 @@ from hpc_fl.compression.indices import expected_index_bytes, write_indices
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.spans import Spans
-from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble import make_rounds
+from hpc_fl.engine.session.context import make_context
 from hpc_fl.errors import ConfigError
 
 ROOT = Path(__file__).parents[3]

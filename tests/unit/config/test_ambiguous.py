@@ -54,7 +54,7 @@ def test_a_stored_run_keeps_its_reading(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="without quotes"):
         hpc_fl.train(make_config(settings), run_dir=tmp_path)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("hpc_fl.engine.assemble.context.require_clear_settings", lambda _: None)
+        earlier_release.setattr("hpc_fl.engine.assemble.run.require_clear_settings", lambda _: None)
         hpc_fl.train(make_config(settings), run_dir=tmp_path)
     resumed = hpc_fl.train(make_config(settings | {"rounds": 2}), run_dir=tmp_path, resume=True)
     assert resumed.model.bias is not None

@@ -51,7 +51,7 @@ def resumed_from_format_8(config, data, folder, *, given):
     earlier = data.as_in_format_8()
     with (
         mock.patch("hpc_fl.engine.rundir.FORMAT", 8),
-        mock.patch("hpc_fl.engine.assemble.context.read_data", return_value=earlier),
+        mock.patch("hpc_fl.engine.assemble.run.read_data", return_value=earlier),
     ):
         hpc_fl.train(config, run_dir=folder, dataset=earlier if given else None)
     longer = config.model_copy(update={"rounds": 2})

@@ -9,7 +9,7 @@ from hpc_fl.compression import OneBit
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.data.splits.rows import SampledRows
-from hpc_fl.engine.plan.topology import graph_edges, graph_period
+from hpc_fl.engine.features.gossip.topology import graph_edges, graph_period
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ModelError
 from hpc_fl.gossip import DenseMixer

@@ -121,12 +121,12 @@ def test_scaffold_is_stable_although_its_steps_follow_a_far_sites_gradient(tmp_p
 
 def test_a_site_sends_nothing_to_find_its_rate(tmp_path, monkeypatch):
     files = write_sites(tmp_path, "far")
-    limit = hpc_fl.engine.assemble.context.with_stable_rate
+    limit = hpc_fl.engine.assemble.run.with_stable_rate
 
     def without_transport(work, config, store, transport):
         return limit(work, config, store, SimpleNamespace(size=transport.size))
 
-    monkeypatch.setattr("hpc_fl.engine.assemble.context.with_stable_rate", without_transport)
+    monkeypatch.setattr("hpc_fl.engine.assemble.run.with_stable_rate", without_transport)
     assert rate(sessions(tmp_path, files, REGRESSION)[2]) < 0.1
 
 

@@ -17,9 +17,9 @@ from hpc_fl.comm.runtime import available_cores
 from hpc_fl.compression.four_bits import FOUR_BITS, short_name
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
+from hpc_fl.engine.features.gossip.choice import make_decentralised
+from hpc_fl.engine.features.gossip.topology import graph_edges
 from hpc_fl.engine.plan.cohort import make_cohort
-from hpc_fl.engine.plan.components import make_decentralised
-from hpc_fl.engine.plan.topology import graph_edges
 from hpc_fl.errors import ConfigError
 
 Series = tuple[str, list[Point]]

@@ -14,7 +14,7 @@ from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import BUILT_IN, CODECS, needs_cupy
 from hpc_fl.core.multidevice import HostFallbackWarning
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.plan.components import build_codec
 from hpc_fl.errors import ConfigError
 

@@ -14,10 +14,10 @@ from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.engine.assemble.exchanges.codec import make_codec
 from hpc_fl.engine.assemble.exchanges.dense import DENSE
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.plan.collective import sparse_scheme, uses_feedback
 from hpc_fl.engine.plan.paired import retained_residual
 from hpc_fl.errors import CodecError, ConfigError

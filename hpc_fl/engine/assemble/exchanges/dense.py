@@ -7,7 +7,7 @@ from typing import Any, Final
 from hpc_fl import collectives, exchange
 from hpc_fl.collectives.collective import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.exchange import Exchange
 
 

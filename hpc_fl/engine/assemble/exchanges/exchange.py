@@ -17,8 +17,8 @@ from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.addons import compression_addon, privacy_addon
 from hpc_fl.engine.addons.loader import IMPORTING
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.dense import DENSE, make_dense_exchange
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.plan.paired import damping_of
 from hpc_fl.exchange import Exchange

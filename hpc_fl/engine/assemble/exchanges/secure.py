@@ -18,7 +18,7 @@ from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
 from hpc_fl.core.flat import STATISTICS
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange

@@ -13,7 +13,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import AdaptiveClipSection
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.addons import privacy_addon
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.plan.components import component
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import warnings
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -20,72 +19,30 @@ from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.run_warnings import recorded
 from hpc_fl.engine.addons import privacy_addon
-from hpc_fl.engine.assemble.models.splits.interface import Stages
+from hpc_fl.engine.assemble.context import ExecutorContext
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.data.resume_info import FROZEN_WRITES
-from hpc_fl.engine.plan.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
+from hpc_fl.engine.plan.training.dp_sgd import arrivals_per_round, dp_sgd_of
 from hpc_fl.engine.trials.attributes import parties_share_module
 from hpc_fl.engine.trials.changing_frozen import make_frozen_watch
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
 from hpc_fl.privacy.packages import require_packages
-from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.cocoa import Cocoa
-from hpc_fl.training.executors.function import FunctionExecutor, LocalFunction
+from hpc_fl.training.executors.function import FunctionExecutor
 from hpc_fl.training.executors.hogwild import HogwildExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.objectives.objective import reads_batches
-from hpc_fl.training.party_attributes import AttributeRules
 
 _LOOP: Final = LoopExecutor.name
-
-
-@dataclass(frozen=True, kw_only=True)
-class ExecutorContext:
-    """The inputs that all executors of a run share on this rank.
-
-    Attributes:
-        config: The configuration, in which the executor is chosen and the noise is calibrated.
-        store: The samples of the parties that this rank may train.
-        sizes: The number of samples of every party.
-        stages: The split of the model over devices, or None.
-        transport: The ranks among which updates are sent.
-        ledger: Counts the bytes that are sent.
-        record: Counts the noisy gradients of DP-SGD.
-        guard: Checks the main thread's model in a run with noise, and is None otherwise.
-        function: The user's local training function, if any.
-        party_names: The parties' names by id for that function, if they have any.
-        accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
-        attributes: The rules for what a party's steps set in the model's attributes, if they can set any.
-        resumed: Whether the run has begun, perhaps in a release whose vmap executor took more models.
-    """
-
-    config: Config
-    store: data.PartyStore
-    sizes: data.source.Int64Array
-    stages: Stages | None
-    transport: Transport
-    ledger: Ledger
-    record: PrivacyRecord
-    guard: privacy_addon.ModelGuard | None = None
-    function: LocalFunction | None = None
-    party_names: tuple[str, ...] = ()
-    accepted: frozenset[str] = frozenset()
-    attributes: AttributeRules | None = None
-    resumed: bool = False
-
-    def forecast(self, work: LocalWork) -> None:
-        """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
-        forecast_local_work(self.config, work, self.sizes, self.store.party_ids, self.record)
 
 
 def choose_executor(

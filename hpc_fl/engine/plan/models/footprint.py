@@ -9,30 +9,25 @@ All counts are in copies, of 4 bytes for each trainable parameter. In the sums, 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from math import ceil, prod
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple, Protocol
 
 import torch
 
 from hpc_fl.compression import Codec
-from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config
-from hpc_fl.config.exchange import CHANGING, DIRECTED
-from hpc_fl.config.section import Custom
 from hpc_fl.core.flat.segments import real_numel
-from hpc_fl.engine.addons import gossip_addon, privacy_addon
+from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.collective import uses_feedback
-from hpc_fl.engine.plan.components import codec_classes, component
+from hpc_fl.engine.plan.components import codec_classes
 from hpc_fl.engine.plan.models import lean
 from hpc_fl.engine.trials.module import BuiltModule
-from hpc_fl.errors import CodecError, TopologyError
+from hpc_fl.errors import CodecError
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.strategies import MODEL, Own
 from hpc_fl.training.fusion import is_fused_by_default
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import state_elements_per_parameter
@@ -42,14 +37,10 @@ BEST_ROUND_ROOM: Final = 4
 
 One copy may be written while the next is held. The other half is left for state that grows meanwhile.
 """
-_PROBE: Final = 8
+PROBE: Final = 8
 """The number of parameters of the model on which a strategy's buffers are counted."""
-_MOST_NODES: Final = 512
-"""A graph of this size stands for larger ones, which take long to build and get the same gossip method."""
 
 _RESIDUALS: Final = "error-feedback residuals"
-_MIXER_STATE: Final[dict[str | None, int]] = {"lookahead": 4, "choco": 2, "squeeze": 1}
-"""Copies per party that a gossip method holds of each buffer that it mixes."""
 
 _COHORT_TEMPORARIES: Final = {"norm": (2, 1), "ornstein_uhlenbeck": (2, 1)}
 _AGGREGATOR_TEMPORARIES: Final = {
@@ -93,29 +84,28 @@ class RunBuffers:
     own_hooks: bool = False
     through_host: bool = False
 
+    _shared_model: ClassVar[str] = "global model"
+
     def needs(self) -> list[Need]:
         """Return the buffers that exist during local training, without temporaries."""
         state = self._optimizer_state
         # An optimiser that is kept belongs to its party. Otherwise the rank has only one at a time.
         state_per_rank_and_party = (0, state) if self._keeps_optimizer else (state, 0)
-        exchanged = self._gossip_needs() if self._gossip else self._global_model_needs()
+        exchanged = self._exchange_needs()
         return [
             Need("working model and gradients", 2 + self._flat_gradient),
             Need("local optimiser state", *state_per_rank_and_party),
-            Need("consensus model" if self._gossip else "global model", 1),
+            Need(self._shared_model, 1),
             Need("personal parameters", 1 - self._shared, 1 - self._shared),
             *(Need(what, rank * self._shared, party * self._shared) for what, rank, party in exchanged),
         ]
 
     def footprint(self) -> Footprint:
         """Return the copies in each phase, from which the peak of any device follows."""
-        config = self.config
         needs = self.needs()
         per_rank = sum(need.rank for need in needs) - 2  # without the working model and its gradients
         per_party = sum(need.party for need in needs)
-        # Only the parties that ever train get state of their own.
-        seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
-        resident = per_rank + seen * per_party + self._feature_state()
+        resident = per_rank + self._hosted_with_state * per_party + self._feature_state()
         # Between two parties' training, an optimiser that is not kept has been freed.
         idle = resident - (0 if self._keeps_optimizer else self._optimizer_state)
         late = self._late_state
@@ -141,12 +131,13 @@ class RunBuffers:
         """Count the pinned copies in host memory through which a GPU's rank exchanges dense updates."""
         if self._on_cpu or self.ranks == 1 or not self.through_host:
             return 0
+        return self._shared * self._staged_buffers()
+
+    def _staged_buffers(self) -> int:
         exchange = self.config.exchange
-        if self._gossip:
-            return self._shared * self._gossip_buffers[0] if exchange.method == "dense" else 0
         # Our own allreduce algorithms copy only a chunk at a time.
         is_whole = exchange.carrier == "dense" and exchange.dense.algorithm in ("auto", "mpi")
-        return self._shared * len(self.algorithm.strategy.travels) if is_whole else 0
+        return len(self.algorithm.strategy.travels) if is_whole else 0
 
     def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
         """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
@@ -157,23 +148,19 @@ class RunBuffers:
         shared = 2 - self._shared * in_float32 / self._elements
         if config.strategy.spec.family == "ensemble":  # Its file has the parties' models instead.
             shared = 2
-        if not self._gossip:
-            # Streaming also stores the updates in flight.
-            shared += self._shared * (self._server_state + config.streams)
-            rank_copies += self._shared * self._stored_residuals(nodes)
+        shared += self._shared * (self._server_state + config.streams)  # Streaming stores updates in flight.
+        rank_copies += self._shared * self._stored_residuals(nodes)
         return round(4 * self._elements * shared), round(4 * self._elements * rank_copies)
 
     def residual_bytes(self, nodes: int) -> int:
         """Estimate the error-feedback residuals among :meth:`checkpoint_bytes`."""
         of_party = sum(need.party for need in self.needs() if need.what == _RESIDUALS)
-        copies = self._stored_parties * of_party
-        if not self._gossip:
-            copies += self._shared * self._stored_residuals(nodes)
+        copies = self._stored_parties * of_party + self._shared * self._stored_residuals(nodes)
         return round(4 * self._elements * copies)
 
     def party_model_bytes(self) -> int:
         """Estimate the parties' own models or personal layers, which the best round keeps."""
-        has_own_model = self._gossip or self.config.streams or self.config.strategy.name == "ditto"
+        has_own_model = self.config.streams or self.config.strategy.name == "ditto"
         copies = 1 if has_own_model else 1 - self._shared
         return round(self._stored_parties * copies * self.copy_bytes)
 
@@ -190,9 +177,17 @@ class RunBuffers:
     def _stored_parties(self) -> int:
         """The number of parties that have state by the end of the run."""
         config = self.config
-        if self._gossip:
-            return config.parties
         return min(config.parties, config.expected_updates * config.rounds)
+
+    @property
+    def _hosted_with_state(self) -> int:
+        """The number of hosted parties that ever train. Only they get state of their own."""
+        return min(self.hosted, self._active * self.config.rounds)
+
+    @property
+    def _certain_parties(self) -> int:
+        """The number of hosted parties whose state every run writes."""
+        return self.hosted if self._active == self.hosted and self.config.cohort.name == "all" else 1
 
     def _stored_residuals(self, nodes: int) -> int:
         """Count the residuals that belong to ranks or nodes, and not to parties."""
@@ -244,12 +239,10 @@ class RunBuffers:
             or config.strategy.spec.family == "ensemble"
         ):
             return 1 + self._shared  # In these runs, most of the listed buffers may never be written.
-        everybody = self._active == self.hosted and config.cohort.name == "all"
-        parties = self.hosted if everybody or self._gossip else 1
-        copies = sum(need.rank + parties * need.party for need in needs)
+        copies = sum(need.rank + self._certain_parties * need.party for need in needs)
         return copies - 2 - self._late_state * self._flat_gradient  # The 2 are the model and its gradients.
 
-    def _global_model_needs(self) -> list[Need]:
+    def _exchange_needs(self) -> list[Need]:
         config = self.config
         exchange = self.config.exchange
         strategy = self.algorithm.strategy
@@ -270,44 +263,11 @@ class RunBuffers:
             Need(_RESIDUALS, *residuals),
         ]
 
-    def _gossip_needs(self) -> list[Need]:
-        mixed, state = self._gossip_buffers
-        # The model's mixer may use another method than those of the strategy's other buffers.
-        of_model = _MIXER_STATE.get(self._method, 0)
-        of_others = _MIXER_STATE.get(self.config.exchange.method, 0)
-        per_party = (of_model + of_others * (mixed - 1)) * self._links
-        # A hierarchical topology mixes one model for the whole group, and not one for each party.
-        per_rank_and_party = (per_party, 0) if self._grouped else (0, per_party)
-        return [
-            Need("party models and mixed buffers", party=mixed),
-            Need("strategy state", party=state),
-            Need("estimate of the mean model", self._mean_estimate()),
-            Need("compressed gossip state", *per_rank_and_party),
-        ]
-
-    def _mean_estimate(self) -> float:
-        """Count this rank's term of gossip's mean model, and the estimate unless that is on the host."""
-        if not self.config.estimates_mean or self.ranks == 1:
-            return 0
-        if self._has_several_gpus or (not self._on_cpu and why_no_cupy()):
-            return 1
-        return 3 + 2 / self.ranks
-
     def _feature_state(self) -> float:
         """Count further buffers that last from round to round, whose number or use is not certain."""
         config = self.config
         exchange = self.config.exchange
-        copies = 0.0
-        if self._gossip:
-            encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
-            mixed = self._gossip_buffers[0]
-            copies += encodes * (mixed - (self._method == "lookahead")) * self._links
-            copies += mixed * self.hosted * self.algorithm.decentralised.overlap
-            copies += self._grouped  # The mean of the group.
-        elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
-            # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
-            copies += self._shard_buffers() / self.ranks
-
+        copies = self._exchange_state()
         if self.algorithm.starts_ahead and self._is_lean:
             copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
         elif self.algorithm.starts_ahead:
@@ -334,14 +294,17 @@ class RunBuffers:
             copies += 0.25 + (config.training.prune.name == "lottery")
         return copies
 
-    def _shard_buffers(self) -> int:
-        """Count the buffers of the own shard's size that a sharded reduction keeps between rounds."""
+    def _exchange_state(self) -> float:
+        """Count the sums of the own shard, which a sharded reduction keeps between rounds."""
         exchange = self.config.exchange
+        # On several GPUs, they take the place of that shard's residual.
+        if exchange.carrier not in ("sharded", "vote") or self.ranks == 1 or self._has_several_gpus:
+            return 0
         if self._on_cpu:
-            return 1
+            return 1 / self.ranks
         if self._is_lean and exchange.carrier == "sharded" and not self._has_feedback:
             return 0  # Without a residual, a GPU frees the sums after the exchange.
-        return 2
+        return 2 / self.ranks
 
     def _rollback(self) -> float:
         """Count the earlier party state that is kept until the round's updates have been accepted."""
@@ -352,10 +315,11 @@ class RunBuffers:
         optimizer = self._optimizer_state * self._keeps_optimizer + 1 - self._shared
         if config.training.executor != "vmap":  # That executor itself holds the earlier state.
             optimizer -= self.on_host()
-        if self._gossip:  # Each party is accepted as soon as it has trained.
-            hooked = config.strategy.spec.corrects or config.strategy.spec.adds_local_momentum
-            return optimizer + self._gossip_buffers[1] * hooked
-        return self._active * (optimizer + config.strategy.spec.keeps)
+        return self._unaccepted_state(optimizer)
+
+    def _unaccepted_state(self, of_training: float) -> float:
+        """Count the earlier state of all parties that wait to be accepted, given that of one's training."""
+        return self._active * (of_training + self.config.strategy.spec.keeps)
 
     def _per_sample_gradients(self) -> float:
         """Count the gradients that DP-SGD computes together, and their clipped sum."""
@@ -369,16 +333,8 @@ class RunBuffers:
         """Count the most copies that the strategy, pruning or the exchange needs for a moment in a round."""
         config = self.config
         exchange = self.config.exchange
-        # The strategy and the cohort rule each give their copies per rank and per active party.
-        pairs = config.strategy.spec.temporaries, _COHORT_TEMPORARIES.get(config.cohort.name, (0, 0))
-        local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
         prune = config.training.prune
         pruning = 4 if prune is not None and prune.name != "structured" else 0
-        if self._gossip and exchange.gossip.radius is not None:
-            return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
-        if self._gossip:
-            return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
-
         updates = config.expected_updates
         exchanging = 0.0
         if self._secure_sparse:
@@ -394,16 +350,19 @@ class RunBuffers:
             exchanging += 3  # The int64 sum, and its noisy float32 result.
         # The reported and the applied row of each party are held until its state has been reconciled.
         tracked = 2 * self._active * self._shared * len(self.algorithm.tracked)
-        return max(local, pruning, exchanging) + tracked
+        return max(self._local_temporaries(), pruning, exchanging) + tracked
+
+    def _local_temporaries(self) -> float:
+        # The strategy and the cohort rule each give their copies per rank and per active party.
+        pairs = (
+            self.config.strategy.spec.temporaries,
+            _COHORT_TEMPORARIES.get(self.config.cohort.name, (0, 0)),
+        )
+        return sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
 
     def _checkpoint(self) -> float:
-        """Count what a checkpoint computes on the host: the consensus model, and CHOCO's stored state."""
-        if not self._gossip or self.config.exchange.method != "choco" or not self._on_cpu:
-            return 0
-        if self._method == "lookahead":  # It hands over its state without a copy.
-            return 1
-        state = self._gossip_needs()[-1]  # The state of compressed gossip.
-        return 1 + state.rank + self.hosted * state.party
+        """Count what a checkpoint computes on the host."""
+        return 0
 
     @property
     def _keeps_optimizer(self) -> bool:
@@ -431,7 +390,7 @@ class RunBuffers:
 
     @cached_property
     def _server_state(self) -> int:
-        return _copies(self.algorithm.strategy.init(_PROBE, torch.device("cpu")).values())
+        return count_copies(self.algorithm.strategy.init(PROBE, torch.device("cpu")).values())
 
     @cached_property
     def _is_lean(self) -> bool:
@@ -440,16 +399,8 @@ class RunBuffers:
         )
 
     @property
-    def _gossip(self) -> bool:
-        return self.config.exchange.topology is not None
-
-    @property
     def _secure_sparse(self) -> bool:
         return self.config.exchange.secure is not None and self.config.exchange.compresses
-
-    @property
-    def _grouped(self) -> bool:
-        return getattr(self.config.exchange.topology, "name", None) == "hierarchical"
 
     @property
     def _on_cpu(self) -> bool:
@@ -506,48 +457,6 @@ class RunBuffers:
         return total
 
     @cached_property
-    def _gossip_buffers(self) -> tuple[int, int]:
-        """The numbers of buffers that a party mixes, and that it keeps to itself."""
-        strategy = self.algorithm.decentralised
-        lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
-        party = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
-        strategy.init(party)
-        return _copies(party.mixed.values()), _copies(party.kept.values())
-
-    @cached_property
-    def _method(self) -> str | None:
-        """The gossip method of the models."""
-        if self._codec is None or self.config.exchange.method != "choco":
-            return self.config.exchange.method
-        n = sum(map(prod, self.built.shared_shapes))
-        _, choice = gossip_addon.choose_gossip(
-            self.config, self.algorithm.decentralised, self._codec, n, self._schedule
-        )
-        return choice.models.method
-
-    @cached_property
-    def _links(self) -> int:
-        """The number of times that a mixer holds its public copies: once for each round of the period."""
-        config = self.config
-        section = self.config.exchange.topology
-        if section is None or config.exchange.method not in ("choco", "lookahead"):
-            return 1
-        if config.parties > _MOST_NODES and (section.name in CHANGING or isinstance(section, Custom)):
-            with suppress(TopologyError):  # Building the run reports this with the configuration key.
-                return gossip_addon.graph_period(config) or 1
-        return self._schedule.period or 1
-
-    @cached_property
-    def _schedule(self) -> gossip_addon.topology.Schedule:
-        """The run's kind of graph if it changes or is directed. A ring stands for the other kinds."""
-        section = self.config.exchange.topology
-        if section is not None and section.name in (*CHANGING, *DIRECTED):
-            with suppress(TopologyError):  # Building the run reports this with the configuration key.
-                make = component(section, "exchange.topology", gossip_addon.topology, seed=self.config.seed)
-                return gossip_addon.topology.Schedule(make(min(self.config.parties, _MOST_NODES)))
-        return gossip_addon.topology.Schedule(gossip_addon.topology.ring(3))
-
-    @cached_property
     def _codec(self) -> Codec | None:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
         section = self.algorithm.codec
@@ -570,12 +479,25 @@ class RunBuffers:
         return self._codec.nbytes(sum(map(prod, self.built.shared_shapes))) / (4 * self._elements)
 
 
+class CountsBuffers(Protocol):
+    """The hook by which a feature changes the buffers of a run."""
+
+    def count_buffers(self, buffers: RunBuffers) -> RunBuffers: ...
+
+
+def with_features(buffers: RunBuffers, features: Iterable[CountsBuffers]) -> RunBuffers:
+    """Return the buffers of a run that has these features."""
+    for feature in features:
+        buffers = feature.count_buffers(buffers)
+    return buffers
+
+
 def _state_per_parameter(optimizer: OptimizerSpec) -> int:
     if optimizer.name == "SparseAdam":  # It rejects the dense gradient of a trial step.
         return 2
     return 0 if optimizer.searches else state_elements_per_parameter(optimizer)
 
 
-def _copies(tensors: Iterable[torch.Tensor]) -> int:
+def count_copies(tensors: Iterable[torch.Tensor]) -> int:
     """Count the model-sized copies in the probe's tensors. Those of other sizes, such as scalars, count 0."""
-    return sum(tensor.numel() // _PROBE for tensor in tensors if tensor.numel() % _PROBE == 0)
+    return sum(tensor.numel() // PROBE for tensor in tensors if tensor.numel() % PROBE == 0)

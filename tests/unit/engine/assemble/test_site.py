@@ -11,9 +11,9 @@ from hpc_fl.core.telemetry.log import LoggingSink
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.advice.header import describe_run
 from hpc_fl.engine.advice.notices import run_notices
-from hpc_fl.engine.assemble import make_context
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session import make_sinks, write_beginning
+from hpc_fl.engine.session.context import make_context
 
 
 @pytest.fixture(autouse=True)

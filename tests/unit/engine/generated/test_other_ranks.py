@@ -16,7 +16,7 @@ from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import exchange
 from hpc_fl.config.load import sections_in
 from hpc_fl.config.section import name_of
-from hpc_fl.engine.plan.topology import GROUPS
+from hpc_fl.engine.features.gossip.topology import GROUPS
 from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.gossip.topology import from_edges
 
@@ -82,7 +82,7 @@ def train(folder, hosts, section, rounds, start=None, **changes):
         return hpc_fl.train(config, transport=transport, run_dir=folder, resume=start is not None)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("hpc_fl.engine.plan.topology.host_names", lambda _: list(hosts))
+        patch.setattr("hpc_fl.engine.features.gossip.topology.host_names", lambda _: list(hosts))
         return run_ranks(len(hosts), rank, timeout=300, hosts=hosts)[0]
 
 

@@ -12,8 +12,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import OneBit, TopK
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
-from hpc_fl.engine.plan.components import make_decentralised
-from hpc_fl.engine.plan.gossip import choose_gossip
+from hpc_fl.engine.features.gossip.choice import choose_gossip, make_decentralised
 from hpc_fl.engine.resumed_config import config_for_resume
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError

@@ -11,7 +11,8 @@ from laws.training_laws import config
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.state import PartyStates, State
-from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds
+from hpc_fl.engine.features.gossip.rounds import GossipRounds
+from hpc_fl.engine.rounds import GlobalModelRounds
 from hpc_fl.engine.session import Session
 from hpc_fl.strategies import FedAvg
 from hpc_fl.strategies.strategy import ServerState

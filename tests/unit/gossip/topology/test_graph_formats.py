@@ -10,8 +10,8 @@ import pytest
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
 from hpc_fl.core import memory_limit
-from hpc_fl.engine.plan.components import make_decentralised
-from hpc_fl.engine.plan.topology import make_schedule
+from hpc_fl.engine.features.gossip.choice import make_decentralised
+from hpc_fl.engine.features.gossip.topology import make_schedule
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import Graph

@@ -12,9 +12,9 @@ from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data import from_torch
 from hpc_fl.data.builtin.text import text
 from hpc_fl.engine.advice.notices import run_notices
-from hpc_fl.engine.assemble.context import make_context
 from hpc_fl.engine.parties.parties import natural_names
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
+from hpc_fl.engine.session.context import make_context
 from hpc_fl.gossip.topology import Graph
 
 PATH = Graph.undirected(4, [(0, 1), (1, 2), (2, 3)])

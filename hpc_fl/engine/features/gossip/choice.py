@@ -1,13 +1,23 @@
-"""Chooses the gossip method of a run by the rules of :mod:`hpc_fl.gossip.training`."""
+"""Chooses a gossip run's strategy, and its method by the rules of :mod:`hpc_fl.gossip.training`."""
 
 from dataclasses import replace
 
 from hpc_fl.compression import Codec
 from hpc_fl.config import Config
+from hpc_fl.engine.plan.components import component, require_strategy_type
 from hpc_fl.gossip.rules import GossipRun
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.gossip.training import FEW_STEPS, Choice, choose, momentum_lasts
-from hpc_fl.strategies import Decentralised
+from hpc_fl.strategies import DPSGD, Decentralised
+
+
+def make_decentralised(config: Config) -> Decentralised:
+    """Construct the gossip strategy. It is D-PSGD for ``fedavg``."""
+    if config.strategy.spec.family not in ("gossip", "custom"):
+        return DPSGD()
+    strategy: Decentralised = component(config.strategy, "strategy")()
+    require_strategy_type(strategy, Decentralised, config.strategy, "no exchange.topology")
+    return strategy
 
 
 def choose_gossip(

@@ -18,7 +18,7 @@ another rank's clock allows. Nothing else would hold it back under AD-PSGD, and 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -29,12 +29,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CLOCK_WISHES
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config.barrier import barrier_reason, describe_barrier
-from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.round_clock import RoundClock
-from hpc_fl.engine.rounds import Rounds
-from hpc_fl.engine.rounds.gossip import GossipRounds
 from hpc_fl.errors import TransportError, TransportTimeout
 
 _IDLE_SECONDS: Final = 0.1
@@ -42,30 +37,6 @@ _IDLE_SECONDS: Final = 0.1
 _PROGRESS_SECONDS: Final = 0.01
 _POLLS_PER_LEAD: Final = 10
 """A short lead needs more polls, which tell the other ranks that one has slowed down."""
-_READS_EACH_ROUND: Final = ("after_round", "after_record", "metrics")
-
-
-def why_barrier(context: RunContext, callbacks: Iterable[Callback]) -> str | None:
-    """Return why all ranks of a gossip run meet in every round, or None if they need not."""
-    if (reason := barrier_reason(context.config)) is not None:
-        return reason
-    for callback in callbacks:
-        round_hooks = () if callback.may_run_late else _READS_EACH_ROUND
-        for hook in ("around_checkpoint", *round_hooks):
-            method = getattr(callback, hook)
-            # A hook that the callback overrides needs all ranks in the same round.
-            if getattr(method, "__func__", None) is not getattr(Callback, hook):
-                return f"the callback {type(callback).__name__} has the hook {hook}"
-    if not context.world.concurrent:
-        return f"{context.world.name} was started without support for threads"
-    return None
-
-
-def barrier_fact(reason: str | None, rounds: Rounds) -> str:
-    """Return the line of the run's header for a result of :func:`why_barrier`."""
-    assert isinstance(rounds, GossipRounds)
-    measures = reason is None and any(mixer.measures_step for mixer in rounds.exchange.mixers.values())
-    return describe_barrier(reason) + (", unless CHOCO measures its step size" if measures else "")
 
 
 class Meetings:

@@ -22,10 +22,10 @@ from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate, place_like
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.core.telemetry.run_warnings import recorded
-from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
+from hpc_fl.engine.features.gossip.mean_model import EstimatedMeanModel
+from hpc_fl.engine.features.gossip.regrouping import group_numbers, has_outdated_copies
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
-from hpc_fl.engine.rounds.regrouping import group_numbers, has_outdated_copies
 from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds, TrainedRound
 from hpc_fl.exchange import GossipExchange, Transforms
 from hpc_fl.exchange.gossip import LocalTotals

@@ -38,8 +38,8 @@ def make_schedule(
     names: Sequence[str] = (),
     *,
     resumed: bool = False,
-) -> topology.Schedule | None:
-    """Build the gossip mixing matrices, or return None without a topology. Every rank must call this.
+) -> topology.Schedule:
+    """Build the gossip mixing matrices. Every rank must call this.
 
     Args:
         config: The run's configuration.
@@ -52,9 +52,8 @@ def make_schedule(
     Raises:
         ConfigError: If the topology does not suit the parties or the strategy.
     """
-    if config.exchange.topology is None:
-        return None
     section = config.exchange.topology
+    assert section is not None
     try:
         graphs = _topology(section, config, transport, placement, resumed=resumed)
         return _schedule(config, strategy, graphs, names)
@@ -83,9 +82,8 @@ def graph_edges(
             yield from _PERIODIC[section.name](config.parties, **section.options())
         elif not isinstance(section, FromFile):
             yield from period_edges(_for_parties(config, _topology(section, config, solo(), ()), names))
-        elif schedule := make_schedule(config, strategy, solo(), (), names, resumed=resumed):
-            # The weights decide a file's direction.
-            yield from period_edges(schedule)
+        else:  # The weights decide a file's direction.
+            yield from period_edges(make_schedule(config, strategy, solo(), (), names, resumed=resumed))
     except TopologyError as error:
         raise ConfigError(f"exchange.topology: {error}") from error
 

@@ -10,9 +10,9 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.codec import make_codec
-from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.plan.gossip import choose_gossip
+from hpc_fl.engine.features.gossip.choice import choose_gossip
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.gossip import ClippedMixer, DenseMixer, HierarchicalMixer, Mixer, PairwiseMixer, Placement

@@ -1,0 +1,1 @@
+"""Gossip: the parties mix their models over ``exchange.topology``, without a global model."""
