@@ -6,7 +6,6 @@ from typing import Any
 from hpc_fl.core.telemetry.events import Notice, Recorder, RoundFinished
 from hpc_fl.engine.advice.notices import (
     EvaluationWatch,
-    ReplicationWatch,
     gather_causes,
     logit_warnings,
     round_notices,
@@ -54,11 +53,7 @@ class RoundReporter:
         of_features = (
             feature.make_watch(context.config, regrouped=regrouped) for feature in context.features
         )
-        self._watches = (
-            ReplicationWatch(context.config.elastic, regrouped=regrouped),
-            *filter(None, of_features),
-            EvaluationWatch(context.config),
-        )
+        self._watches = *filter(None, of_features), EvaluationWatch(context.config)
 
     def report(
         self, rounds_done: int, finished: FinishedRound, scores: Scores | None, *, is_last: bool

@@ -18,7 +18,7 @@ from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.functions import search_first
 from hpc_fl.config.load import unpack_sections
 from hpc_fl.data import DataLike
-from hpc_fl.engine.addons import elastic_addon
+from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.plan.resolve import with_arguments
@@ -142,7 +142,9 @@ def train(
             if not config.elastic.enabled:
                 raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
             exit_if_stopped(request)
-            result = elastic_addon.train_with_ticket(request, ticket, signals)
+            with IMPORTING:
+                from hpc_fl.engine.features.elastic.worker import train_with_ticket
+            result = train_with_ticket(request, ticket, signals)
         elif join is not None:
             raise ConfigError(
                 "join: a worker that joins gets its ranks from the run. Remove comm and transport."
@@ -159,8 +161,10 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
     """Build a :class:`Session` on the connected ranks, and let ``run_sessions`` call :meth:`Session.run`."""
     if request.config.elastic.enabled:
         exit_if_stopped(request)
+        with IMPORTING:
+            from hpc_fl.engine.features.elastic.worker import train_under_ulfm
         with signals:
-            return elastic_addon.train_under_ulfm(request, transport, signals)
+            return train_under_ulfm(request, transport, signals)
     folder = request.run_dir
     transport = behind_gate(transport, request.config, folder, resume=request.resume)
 

@@ -6,13 +6,12 @@ commits to a rescue file. A generation is the group of workers between two chang
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
-
-from torch import nn
 
 from hpc_fl.checkpoint import CheckpointStore, Snapshot, layout
 from hpc_fl.checkpoint.migrations import COMMIT_FORMATS
@@ -24,41 +23,55 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset
 from hpc_fl.elastic.commit import UNREPORTED, Commit
+from hpc_fl.elastic.membership.base import Generation
 from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.rescue import read_checkpoint, read_rescues
-from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
 from hpc_fl.engine.checkpoints import UNSAVED
-from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.plan.data.data_privacy import split_rule
+from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, listed
 
 
-@dataclass(frozen=True)
-class ElasticSession:
-    """The parts of an elastic run that a session uses.
+@dataclass(frozen=True, kw_only=True)
+class Handover:
+    """What a session takes over from its process. The defaults are those of a run whose ranks are fixed.
 
     Attributes:
-        attempt: The generation and its replicas.
-        opened: The data set, if this worker has opened it already.
-        module: The module of this worker's last session.
+        generation: The workers of this session.
+        replicas: The commits that this process holds.
+        cleanup: Takes the functions that free the session's resources once its generation has ended.
+        job: The run's id and the generation, with which rank 0 takes the folder's lock from a lost one.
+        opened: The data set, if this process has opened it already.
+        module: The module of this process's last session.
+        resolved: The configuration of that session, if there was one.
         repeated: Whether an earlier generation has begun to train.
-        resolved: The configuration of this worker's last session, if it has had one.
     """
 
-    attempt: elastic_addon.Attempt
-    opened: Dataset | None
-    module: KeptModule
-    repeated: bool
-    resolved: Config | None
+    generation: Generation | None = None
+    replicas: Replicas | None = None
+    cleanup: ExitStack | None = None
+    job: tuple[str, int] | None = None
+    opened: Dataset | None = None
+    module: KeptModule | None = None
+    resolved: Config | None = None
+    repeated: bool = False
 
     @property
-    def job(self) -> tuple[str, int] | None:
-        """The run's id and the generation, with which rank 0 takes the folder's lock from a lost one."""
-        run_id = self.attempt.membership.run_id
-        return (run_id, self.attempt.generation.number) if run_id else None
+    def has_regrouped(self) -> bool:
+        """Whether the workers have changed since the run's start."""
+        return self.generation is not None and self.generation.number > 1
+
+    def has_data_of(self, asked: Config, agreed: Config, before: ResumeInfo) -> bool:
+        """Return whether the data that were opened under ``asked`` are the run's, which may have resumed."""
+        if self.opened is None or before.reads_as_earlier:
+            return False
+        # A data function may read the model's settings, such as the name of its tokenizer.
+        settings = attrgetter("data", "seed", "model", "evaluate.holdout")
+        return settings(asked) == settings(agreed) and split_rule(asked) == split_rule(agreed)
 
 
 class Recovery:
@@ -66,28 +79,30 @@ class Recovery:
 
     Args:
         transport: All ranks of the run.
-        elastic: The elastic run, or None for an ordinary one, which can only find rescue files.
+        handover: Has this process's commits. A run whose ranks are fixed can only find rescue files.
         folders: The run folders that this rank may see, its own last, if it resumes.
         private: Whether party state must stay on its rank.
         note: Receives notices for the user.
 
     Attributes:
         found: The result of the search.
+        repeated: Whether the session follows a change of the group, and not a start by the user.
     """
 
     def __init__(
         self,
         transport: Transport,
-        elastic: ElasticSession | None,
+        handover: Handover,
         folders: Sequence[Path] | None,
         *,
         private: bool,
         note: Callable[[str], None],
     ) -> None:
         self._transport = transport
-        self._elastic = elastic
+        self._generation = handover.generation
+        self.repeated = handover.repeated
         self._note = note
-        self._replicas = replicas = Replicas(private=private) if elastic is None else elastic.attempt.replicas
+        self._replicas = replicas = handover.replicas or Replicas(private=private)
         if replicas.private != private:
             raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
         # Whether this process holds a completed commit that it took part in. ``order[0]`` is the commit's
@@ -107,8 +122,8 @@ class Recovery:
 
         self.found = Found(None, {}, None)
         self._from_folders = False
-        if elastic is not None or folders is not None:
-            self.found = replicas.locate(transport, None if elastic is None else elastic.attempt.generation)
+        if self._generation is not None or folders is not None:
+            self.found = replicas.locate(transport, self._generation)
 
     def _offer_checkpoint(self, folder: Path) -> None:
         """Let the sites' newest checkpoint compete with their rescue files (collective).
@@ -122,7 +137,7 @@ class Recovery:
         # Three arrays by rank. The rank with the newest checkpoint offers it as one more commit, if there are
         # rescue files or the sites' checkpoints differ, and no rank has a commit in memory.
         in_memory, rescued, newest = allgather_integers(transport, *status).T
-        is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
+        is_needed = rescued.any() or (self._generation is not None and newest.min() < newest.max())
         if is_needed and not in_memory.any() and transport.rank == newest.argmax():
             snapshot = store.read(solo(), ())
             if snapshot is not None and snapshot.format in COMMIT_FORMATS:
@@ -133,15 +148,9 @@ class Recovery:
         held.sort(key=lambda commit: commit.order)
 
     @property
-    def repeated(self) -> bool:
-        """Whether the session follows a change of the group, and not a start by the user."""
-        return self._elastic is not None and self._elastic.repeated
-
-    @property
     def worker(self) -> str | None:
         """This worker's name, or None if the run is not elastic."""
-        elastic = self._elastic
-        return None if elastic is None else elastic.attempt.generation.workers[self._transport.rank]
+        return None if self._generation is None else self._generation.workers[self._transport.rank]
 
     def search_folders(self, store: CheckpointStore, *, keeps_files: bool) -> None:
         """Prefer a newer round that the hosts' separate folders hold between them (collective).
@@ -186,7 +195,7 @@ class Recovery:
             snapshot.meta = snapshot.meta | {STALE_STATE: bool(stale.any())}
         return snapshot
 
-    def _describe(self, rounds_done: int) -> dict[str, Any] | None:
+    def describe(self, rounds_done: int) -> dict[str, Any] | None:
         """Return the record's entry about this recovery and any that no record has yet, and note it."""
         choice = self.found.choice
         newest = self.found.newest
@@ -194,8 +203,8 @@ class Recovery:
             return None
         lost = max(0, (newest or 0) - rounds_done)
         dropped = [] if choice is None else list(choice.dropped)
-        if choice is not None and self._elastic is not None and self.repeated:
-            self._note_change(choice.workers, self._elastic.attempt.generation.workers, rounds_done)
+        if choice is not None and self._generation is not None and self.repeated:
+            self._note_change(choice.workers, self._generation.workers, rounds_done)
         if lost:
             self._note(
                 f"warning: some parties' state of round {newest} was lost together with its replicas, so "
@@ -226,45 +235,3 @@ class Recovery:
         }
         if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
             self._note(f"from round {rounds_done + 1} on {text}")
-
-    def make_commits(
-        self, context: RunContext, rounds: Rounds, rounds_done: int
-    ) -> elastic_addon.RoundCommits | None:
-        """Report what was recovered, and return the callback that commits an elastic run's rounds."""
-        recovery = self._describe(rounds_done)
-        if self._elastic is None:
-            return None
-        attempt = self._elastic.attempt
-        drops = context.config.elastic.residuals == "drop"
-        # Replicas of the inner state would undo the savings of a lossy codec.
-        drops_inner = context.config.exchange.compresses
-
-        def droppable(name: str) -> bool:
-            return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))
-
-        commits = elastic_addon.RoundCommits(attempt, context.ledger, context.spans, droppable, recovery)
-        runs_in_main_thread = context.stages is None and not context.config.in_real_time
-        if runs_in_main_thread:
-            _interrupt_on_break(attempt, context.model.module, commits.require_group)
-        return commits
-
-
-def _interrupt_on_break(attempt: elastic_addon.Attempt, module: nn.Module, check: Callable[[], None]) -> None:
-    """Make the next forward pass call ``check`` once the generation has ended. Until then it is free."""
-    lock = threading.Lock()
-    listeners = attempt.membership.on_break
-
-    def add_hook() -> None:
-        with lock:
-            if add_hook in listeners:  # Otherwise ``remove`` has run, and nobody would remove the hook.
-                hooks.append(module.register_forward_pre_hook(lambda *_: check()))
-
-    def remove() -> None:
-        with lock:
-            listeners.remove(add_hook)
-            for hook in hooks:
-                hook.remove()
-
-    hooks: list[Any] = []
-    listeners.append(add_hook)
-    attempt.always.callback(remove)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 
@@ -19,7 +20,6 @@ from hpc_fl.config import Config
 from hpc_fl.config.compatibility.transport import require_torch_support
 from hpc_fl.data import DataLike
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
-from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.successive import RUNS
@@ -58,7 +58,7 @@ class Request:
         resume: bool,
         placement: PartyPlacement | None,
         held: ExitStack,
-        elastic: ElasticSession | None = None,
+        **of_worker: Any,
     ) -> Session:
         """Build a session of the run. Every rank must call this. See :class:`Session` for the arguments."""
         session = Session(
@@ -72,13 +72,13 @@ class Request:
             held=held,
             placement=placement,
             rules=self.rules,
-            elastic=elastic,
             callbacks=self.callbacks,
             local=self.local,
             evaluate=self.evaluate,
             loss=self.loss,
             server=self.server,
             frozen=self.frozen,
+            **of_worker,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)
         return session

@@ -10,6 +10,7 @@ from functools import partial
 from itertools import chain
 from math import ceil
 from pathlib import Path
+from typing import Final
 
 import torch
 from torch import nn
@@ -76,6 +77,7 @@ from hpc_fl.engine.session.audit import (
     logged_on_error,
     make_audit_log,
 )
+from hpc_fl.engine.session.feature import Feature, SessionStart
 from hpc_fl.engine.session.files import (
     crash_sinks,
     is_enabled,
@@ -85,11 +87,10 @@ from hpc_fl.engine.session.files import (
     write_trace,
 )
 from hpc_fl.engine.session.folder_checks import require_no_loss
-from hpc_fl.engine.session.recovery import ElasticSession, Recovery
+from hpc_fl.engine.session.recovery import Handover, Recovery
 from hpc_fl.engine.session.result import Result, ResultWithoutModel
-from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
+from hpc_fl.engine.session.storage import open_storage, size_change_warnings
 from hpc_fl.engine.session.student import Student
-from hpc_fl.engine.session.worker import opens_same_data
 from hpc_fl.engine.trials.module import BuiltModule
 from hpc_fl.errors import HpcFlError, few
 from hpc_fl.models.cnn import without_fast_layout
@@ -102,15 +103,17 @@ from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
 from hpc_fl.training.server_function import ServerFunction
 
+_FIXED_RANKS: Final = Handover()
+
 
 class Session:
     """One run on this rank, from opening its folder to writing its report.
 
     Every rank must build one with equal arguments and call :meth:`run`. The arguments are those of
     :func:`train`. In addition, ``held`` keeps the run folder locked until it is closed, ``placement``
-    assigns the parties to ranks, ``rules`` holds this rank's policy and settings, and ``elastic`` makes the
-    session one generation's part of an elastic run. ``frozen`` passes the names of the parameters that
-    callbacks have frozen from one session of a run to the next.
+    assigns the parties to ranks, and ``rules`` holds this rank's policy and settings. ``frozen`` passes the
+    names of the parameters that callbacks have frozen from one session of a run to the next. An elastic
+    worker adds its ``handover``, and its own ``features`` to those of the configuration.
     """
 
     def __init__(
@@ -126,7 +129,8 @@ class Session:
         held: ExitStack | None = None,
         placement: PartyPlacement | None = None,
         rules: object = None,
-        elastic: ElasticSession | None = None,
+        handover: Handover = _FIXED_RANKS,
+        features: Iterable[Feature] = (),
         callbacks: Iterable[Callback] = (),
         local: LocalFunction | None = None,
         evaluate: EvaluationFunction | None = None,
@@ -140,14 +144,19 @@ class Session:
         objects = {"model": model, "data": dataset}
         given = self._given = tuple(name for name, supplied in objects.items() if supplied is not None)
         self._callbacks = tuple(callbacks)
-        application = Application(
-            config, transport, run_dir, resume, given, held, own_callbacks=bool(self._callbacks)
-        )
         self._frozen = set() if frozen is None else frozen
-        self._on_regroup = None
-        if elastic is not None:
-            application = replace(application, job=elastic.job, resolved=elastic.resolved)
-            self._on_regroup = elastic.attempt.cleanup
+        self._handover = handover
+        application = Application(
+            config,
+            transport,
+            run_dir,
+            resume,
+            given,
+            held,
+            job=handover.job,
+            resolved=handover.resolved,
+            own_callbacks=bool(self._callbacks),
+        )
 
         # 1. Agree with the other ranks on the configuration and the folder.
         with logged_on_error(transport):
@@ -161,7 +170,7 @@ class Session:
         self._originals = OriginalParameters()
         self._recorder = Recorder()
         # Whether this is the worker's first session, and not one after a change of an elastic group.
-        self._is_first = elastic is None or elastic.resolved is None
+        self._is_first = handover.resolved is None
         self._is_start = placement is None  # Otherwise load balancing continues the run.
         self._running = False
         self._closed = False
@@ -171,7 +180,7 @@ class Session:
         with logged_on_error(transport), ExitStack() as on_failure:
             # 2. Find the state that a resumed or recovered run continues from.
             folders = (first.path, local_path) if resume else None
-            self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
+            self._recovery = Recovery(transport, handover, folders, private=agreed.data.local, note=self.note)
             self._before = NEW_RUN
             if resume:
                 meta = self._recovery.found.meta
@@ -179,12 +188,11 @@ class Session:
                     first, RunDir(local_path), transport, agreed, meta, agreement.forbidden
                 )
             decide_on_undeclared(transport, agreed, self._before.accepted, agreement.forbidden)
-            # Reuse the worker's open data set, unless the stored run reads its data differently.
-            if elastic and elastic.opened is not None and opens_same_data(config, agreed, self._before):
-                dataset = elastic.opened
+            if handover.has_data_of(config, agreed, self._before):
+                dataset = handover.opened
 
             # 3. Build the parties' data, the model and the local training.
-            self._features = choose_features(agreed)
+            self._features = [*choose_features(agreed), *features]
             from_python = Given(
                 model=model,
                 dataset=dataset,
@@ -199,7 +207,7 @@ class Session:
             settled = Settled(
                 before=self._before,
                 placement=placement,
-                kept=None if elastic is None else elastic.module,
+                kept=handover.module,
                 on_built=partial(self._load_frozen, transport.rank),
                 open_data=agreement.open_data,
                 min_sites=agreement.min_sites,
@@ -216,8 +224,8 @@ class Session:
             del placed  # The trial's outputs may be large.
 
             # 4. Build the round loop, ``self.federation``.
-            self._build(metrics, given, elastic, resume=resume)
-            self._freeze_again(has_regrouped=elastic is not None and elastic.attempt.generation.number > 1)
+            self._build(metrics, resume=resume)
+            self._freeze_again()
             on_failure.pop_all()  # The set-up has succeeded, so the parties stay open.
 
     def run(self, signals: StopSignals | None = None) -> Result:
@@ -289,11 +297,11 @@ class Session:
         self._frozen.clear()
         self._frozen.update(frozen - model.frozen().keys())
 
-    def _freeze_again(self, *, has_regrouped: bool) -> None:
+    def _freeze_again(self) -> None:
         """Freeze what callbacks have frozen in earlier sessions. Every rank must call this."""
         frozen = self._frozen
         # A newcomer's callbacks have missed the earlier rounds. Sites do not tell what their callbacks do.
-        if has_regrouped and not self.context.config.data.local:
+        if self._handover.has_regrouped and not self.context.config.data.local:
             by_rank = allgather_json(self.context.world, sorted(frozen))
             if self._is_first:
                 frozen = frozen.union(*by_rank)
@@ -331,14 +339,7 @@ class Session:
         if config.checkpoint.load_frozen and self._before.resumed and rank == 0:
             load_stored_frozen(root, self._recovery.found.meta, config.training.buffers, self._warn, built)
 
-    def _build(
-        self,
-        metrics: Mapping[str, Metric] | None,
-        given: tuple[str, ...],
-        elastic: ElasticSession | None,
-        *,
-        resume: bool,
-    ) -> None:
+    def _build(self, metrics: Mapping[str, Metric] | None, *, resume: bool) -> None:
         """Open the run's files, build its rounds, and restore the state that it continues from."""
         if gpus := [device for device in self.context.model.devices if device.type == "cuda"]:
             self.context.spans.use_clock(GpuClock(gpus))
@@ -382,9 +383,11 @@ class Session:
         if not recovery.repeated:
             self._notes += [*evaluation_notices(context), *own_model_notices(context, rounds.own_test)]
             self._notes += metric_notices(rounds.metrics)
-        if elastic is not None:
-            elastic.attempt.cleanup.callback(self._discard, rounds)
-        self.federation = self._make_federation(storage, rounds, given, resume=resume)
+        if self._handover.cleanup is not None:
+            self._handover.cleanup.callback(self._discard, rounds)
+        self.federation = self._make_federation(
+            SessionStart(context, storage, recovery, resume, self._warn), rounds
+        )
         if storage.snapshot is not None:
             self._resume(storage.snapshot)
 
@@ -398,12 +401,12 @@ class Session:
         if not self._closed and is_torch(self.context.world):
             rounds.close()
 
-    def _make_federation(
-        self, storage: Storage, rounds: Rounds, given: tuple[str, ...], *, resume: bool
-    ) -> Federation:
+    def _make_federation(self, start: SessionStart, rounds: Rounds) -> Federation:
         """Write the run's first files, and build the round loop with its callbacks and its recorder."""
-        context = self.context
+        context = start.context
+        storage = start.storage
         folder = storage.folder
+        recovering = start.recovery.repeated
         snapshot = storage.snapshot
         privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
             context.config,
@@ -411,7 +414,7 @@ class Session:
             context.world,
             folder=folder,
             keeps_files=storage.keeps_files,
-            resume=resume,
+            resume=start.resume,
             snapshot=snapshot,
             scores_are_private=context.parties.test is None,
             warn=self._warn,
@@ -420,27 +423,22 @@ class Session:
             recovering=self._recovery.repeated,
             before=self._before,
         )
-        rounds_done = snapshot.round if snapshot else 0
-        limits = self._agreement.make_limits(context, rounds_done, self._on_regroup)
+        limits = self._agreement.make_limits(context, start.rounds_done, self._handover.cleanup)
 
-        if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
-            write_beginning(folder, context, given)
+        if storage.keeps_files and not (recovering and folder.config.exists()):
+            write_beginning(folder, context, self._given)
             for feature in self._features:
                 feature.write_beginning(folder, context)
         write_own_recipe(folder, context.parties)
 
-        recovering = self._recovery.repeated
-        after_round = None  # The round after which the existing records are cut off.
-        if snapshot or recovering:
-            after_round = rounds_done
-        copies = open_record_copies(storage, context, after_round, recovering=recovering)
+        before_users = [feature.before_records(start) for feature in self._features]
         sinks = []
         if context.world.rank == 0:
-            sinks = make_sinks(folder, context.config, after_round, recovering=recovering)
+            sinks = make_sinks(folder, context.config, start.after_round, recovering=recovering)
         elif context.config.telemetry.mlflow and not context.config.elastic.enabled:
             sinks = crash_sinks(folder)
         self._own_report = self._agreement.make_own_report(
-            context, folder, keeps_files=storage.keeps_files, after_round=after_round
+            context, folder, keeps_files=storage.keeps_files, after_round=start.after_round
         )
         if self._own_report is not None:
             sinks.append(self._own_report)
@@ -448,9 +446,19 @@ class Session:
 
         audit = make_audit_log(folder, context, privacy)
         score_sharing = self._agreement.make_score_sharing(context, folder)
-        commits = self._recovery.make_commits(context, rounds, rounds_done)
-        optional = privacy, limits, audit, score_sharing, self._own_report, copies
-        callbacks = [callback for callback in (*optional, *self._callbacks, commits) if callback is not None]
+        recovered = start.recovery.describe(start.rounds_done)
+        last = [feature.last_callback(context, rounds, recovered) for feature in self._features]
+        in_order = (
+            privacy,
+            limits,
+            audit,
+            score_sharing,
+            self._own_report,
+            *before_users,
+            *self._callbacks,
+            *last,
+        )
+        callbacks = [callback for callback in in_order if callback is not None]
         loop = first_answer(feature.loop for feature in self._features) or Federation
         federation = loop(
             context, rounds, storage.checkpoints, self._recorder, callbacks, regrouped=recovering

@@ -16,7 +16,6 @@ from hpc_fl.checkpoint.space import require_space
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import FOLDERS
 from hpc_fl.core.packed import is_packed
-from hpc_fl.engine.addons import elastic_addon
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.parties.parties import Parties
@@ -101,19 +100,6 @@ def _further_bytes(context: RunContext, folder: RunDir, ranks: int) -> int:
     with suppress(OSError):  # Reading the checkpoints reports that.
         count -= len(layout.rounds(folder.checkpoints))
     return max(1, count) * (shared + of_all_ranks * ranks // context.world.size)
-
-
-def open_record_copies(
-    storage: Storage, context: RunContext, after_round: int | None, *, recovering: bool
-) -> elastic_addon.RecordCopies | None:
-    """Return the callback that copies the records, if an elastic run has several folders (collective)."""
-    if not context.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
-        return None
-    copies = elastic_addon.RecordCopies(
-        context.world, storage.folder.metrics if storage.keeps_files else None, context.ledger
-    )
-    copies.open(after_round, recovering=recovering)
-    return copies
 
 
 def resized_parties(parties: Parties, had: Sequence[int]) -> set[int]:

@@ -17,7 +17,7 @@ from hpc_fl.core.telemetry.events import RunFinished
 from hpc_fl.core.telemetry.ledger import REPLICATION
 from hpc_fl.core.telemetry.totals import Totals, outcome_table
 from hpc_fl.data import from_torch
-from hpc_fl.engine.advice.notices import ReplicationWatch
+from hpc_fl.engine.features.elastic.replication_watch import ReplicationWatch
 from hpc_fl.engine.session import train
 from hpc_fl.engine.session.session import Session
 

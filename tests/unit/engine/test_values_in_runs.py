@@ -13,10 +13,10 @@ from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config.values import same_value
 from hpc_fl.core.outputs import replace_durably
+from hpc_fl.engine.features.elastic.preparation import configuration_facts
 from hpc_fl.engine.report.folder import read_run
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session import batch_job
-from hpc_fl.engine.session.worker import configuration_facts
 from hpc_fl.errors import ConfigError, DataError, HpcFlError
 
 SEEN = []

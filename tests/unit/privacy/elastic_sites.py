@@ -293,7 +293,7 @@ class Sites:
             mock.patch.object(Hub, "put", posting),
             mock.patch.object(Attempt, "commit", committing),
             mock.patch.object(Ticket, "from_environment", ticket),
-            mock.patch("hpc_fl.engine.session.elastic.StoreMembership", membership),
+            mock.patch("hpc_fl.engine.features.elastic.worker.StoreMembership", membership),
             mock.patch("hpc_fl.privacy.opened_log.cache_path", lambda name: self.home / local.site / name),
         ):
             stack.enter_context(patch)

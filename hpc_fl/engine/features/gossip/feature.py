@@ -141,7 +141,9 @@ class Gossip(Feature):
     def notices(self, context: RunContext) -> Iterator[str]:
         strategy = context.config.strategy
         if strategy.spec.family != "gossip":
-            yield f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
+            yield (
+                f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
+            )
         yield from self.schedule.notes
         for text in warnings_of(*self._choose(context, self._strategy), measures_mixing=True):
             yield f"warning: {text}"

@@ -37,18 +37,19 @@ from hpc_fl.elastic.replicas import Replicas
 from hpc_fl.elastic.rescue import write_rescue
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.callbacks.base import PartyPlacement
-from hpc_fl.engine.session.audit import behind_gate, logged
-from hpc_fl.engine.session.recovery import ElasticSession
-from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
-from hpc_fl.engine.session.result import Result
-from hpc_fl.engine.session.session import Session
-from hpc_fl.engine.session.worker import (
+from hpc_fl.engine.features.elastic.feature import Elastic
+from hpc_fl.engine.features.elastic.preparation import (
     configuration_facts,
     import_for_rank_zero,
     model_facts,
     newest_checkpoint,
     open_lasting_data,
 )
+from hpc_fl.engine.session.audit import behind_gate, logged
+from hpc_fl.engine.session.recovery import Handover
+from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
+from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
 
@@ -191,10 +192,28 @@ class _Worker:
                 )
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
-            elastic = ElasticSession(attempt, self.opened, self._module, repeated, self._resolved)
+            run_id = attempt.membership.run_id
+            self._job = (run_id, attempt.generation.number) if run_id else None
+            handover = Handover(
+                generation=attempt.generation,
+                replicas=attempt.replicas,
+                cleanup=attempt.cleanup,
+                job=self._job,
+                opened=self.opened,
+                module=self._module,
+                resolved=self._resolved,
+                repeated=repeated,
+            )
             resume = request.resume or has_folder
-            self._job = elastic.job
-            session = request.session(transport, self._folder, resume, placement, held, elastic)
+            session = request.session(
+                transport,
+                self._folder,
+                resume,
+                placement,
+                held,
+                handover=handover,
+                features=[Elastic(attempt)],
+            )
             self._folder = session.folder
             self._resolved = session.context.config
             if self.ticket is not None and session.keeps_files:

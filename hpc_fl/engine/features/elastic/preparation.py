@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,12 +14,11 @@ from hpc_fl.checkpoint import layout
 from hpc_fl.config import Config
 from hpc_fl.config.values import write_value
 from hpc_fl.data import DataLike, Dataset
-from hpc_fl.engine.addons import elastic_addon
+from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.models.model import make_module
 from hpc_fl.engine.assemble.run import data_reader
-from hpc_fl.engine.plan.data.data_privacy import split_rule
-from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.plan.data.resume_info import NEW_RUN
 from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session.files import is_enabled
@@ -39,15 +37,6 @@ def open_lasting_data(config: Config, dataset: DataLike | None) -> Dataset | Non
         return None
     opened = data_reader(config, dataset, NEW_RUN)(0)
     return opened if isinstance(opened, Dataset) else None
-
-
-def opens_same_data(asked: Config, agreed: Config, before: ResumeInfo) -> bool:
-    """Return whether data that were opened under ``asked`` are the run's. A resume fills in unset keys."""
-    if before.reads_as_earlier:
-        return False
-    # A data function may read the model's settings, such as the name of its tokenizer.
-    settings = attrgetter("data", "seed", "model", "evaluate.holdout")
-    return settings(asked) == settings(agreed) and split_rule(asked) == split_rule(agreed)
 
 
 def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str, object]:
@@ -82,7 +71,7 @@ def model_facts(
     # A joiner learns which GPU is free only when it is admitted.
     device = torch.device("cpu") if joins else main_device(config, 0)
     module = make_module(config, opened, device, model, personal=()).module
-    return {"model's layout": elastic_addon.describe_tensors(module.state_dict())}
+    return {"model's layout": describe_tensors(module.state_dict())}
 
 
 def import_for_rank_zero(config: Config) -> None:

@@ -1,0 +1,1 @@
+"""Elastic runs, which continue when workers are lost or join."""
