@@ -109,7 +109,7 @@ def lead(
 def _check_run(config: Config, names: list[str], new_folder: Path | None) -> None:
     """Raise :class:`ConfigError` if the run cannot be led, and warn of a setting that sites do not take."""
     from hpc_fl.core.telemetry.log import print_and_log
-    from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
+    from hpc_fl.engine.features.privacy.opened import require_enough_sites
     from hpc_fl.engine.rundir import RunDir
     from hpc_fl.sites.policy.reconcile import DEFAULT_LEAST
 

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from hpc_fl.errors import ConfigError
 from hpc_fl.privacy.accounting import RELATIONS, epsilon_of, relation_of
 from hpc_fl.privacy.record import Calls, Event, Group, Relation, Unit
 
@@ -199,10 +198,3 @@ def decode_calls(entries: Iterable[Mapping[str, Any]]) -> Calls:
         event = Event(**{**entry["event"], "drawn": drawn})
         calls.update({(group, event): int(count) for group, count in entry["counts"]})
     return calls
-
-
-def no_guarantee_error(reasons: Iterable[str], advice: str) -> ConfigError:
-    """Return the refusal of a run with noise for which no epsilon holds. ``advice`` ends its message."""
-    return ConfigError(
-        f"this run adds noise, but no epsilon holds for it, because {'; and '.join(reasons)}. {advice}"
-    )

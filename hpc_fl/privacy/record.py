@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from typing import Literal, Protocol
 
 import numpy as np
 from numpy.typing import ArrayLike
+
+from hpc_fl.errors import ConfigError
 
 Unit = Literal["sample", "party"]
 Relation = Literal["add_or_remove", "replace_one"]
@@ -169,3 +171,10 @@ class SampleUses:
         before = self._most
         self._most = int(self._uses[samples].max(initial=self._most))
         return self._most - before
+
+
+def no_guarantee_error(reasons: Iterable[str], advice: str) -> ConfigError:
+    """Return the refusal of a run with noise for which no epsilon holds. ``advice`` ends its message."""
+    return ConfigError(
+        f"this run adds noise, but no epsilon holds for it, because {'; and '.join(reasons)}. {advice}"
+    )

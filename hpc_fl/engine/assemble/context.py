@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -15,20 +16,19 @@ from hpc_fl.core.telemetry.events import Notice
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.placed_model import PlacedModel
+from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.components import Placement
 from hpc_fl.engine.plan.data.moving import TrainingPlacement
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.plan.models.footprint import RunBuffers
-from hpc_fl.engine.plan.training.dp_sgd import (
-    forecast_local_work,
-)
 from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.exchange import Exchange, Transforms
+from hpc_fl.models.state.undo import trial
 from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
@@ -37,6 +37,7 @@ from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
+from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.party_attributes import AttributeRules
 from hpc_fl.training.server_function import ServerFunction
 
@@ -53,7 +54,7 @@ class ExecutorContext:
         transport: The ranks among which updates are sent.
         ledger: Counts the bytes that are sent.
         record: Counts the noisy gradients of DP-SGD.
-        guard: Checks the main thread's model in a run with noise, and is None otherwise.
+        features: The run's features, such as privacy.
         function: The user's local training function, if any.
         party_names: The parties' names by id for that function, if they have any.
         accepted: The cases that the run does not refuse, from ``accept`` or because it began before that.
@@ -68,7 +69,7 @@ class ExecutorContext:
     transport: Transport
     ledger: Ledger
     record: PrivacyRecord
-    guard: privacy_addon.ModelGuard | None = None
+    features: Sequence[SetUpHooks]
     function: LocalFunction | None = None
     party_names: tuple[str, ...] = ()
     accepted: frozenset[str] = frozenset()
@@ -77,7 +78,8 @@ class ExecutorContext:
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
-        forecast_local_work(self.config, work, self.sizes, self.store.party_ids, self.record)
+        for feature in self.features:
+            feature.forecast(self, work)
 
 
 @dataclass(frozen=True)
@@ -100,7 +102,6 @@ class RunContext:
         executor: Trains the hosted parties.
         executor_choice: The executor's name, and the reason for it.
         own_model: Whether the user passed a model factory instead of ``config.model``.
-        features: The run's features, such as gossip.
         online: Reloads the data under ``data.online``.
         stages: The split of the model over devices or ranks, or None.
         spans: Times the phases of a round.
@@ -134,7 +135,6 @@ class RunContext:
     executor: Executor
     executor_choice: auto.ExecutorChoice
     own_model: bool
-    features: Sequence[SetUpHooks]
     online: Online
     stages: Stages | None
     spans: Spans
@@ -181,6 +181,25 @@ class RunContext:
         """This rank's record of the noise mechanism's calls."""
         return self.executors.record
 
+    @property
+    def features(self) -> Sequence[SetUpHooks]:
+        """The run's features, such as gossip."""
+        return self.executors.features
+
+    @property
+    def accountant(self) -> Callback | None:
+        """The privacy accountant of a run with noise, once its session has opened it."""
+        return first_answer(feature.accountant for feature in self.features)
+
+    @property
+    def present_parties(self) -> list[int]:
+        """The ids of this rank's parties that have samples."""
+        return [party for party in self.parties.store.party_ids if self.parties.sizes[party]]
+
+    def make_opened_sums(self) -> OpenedSums:
+        """Return the rules for opening a secure sum. A run without one gets rules that allow everything."""
+        return first_answer(feature.make_opened_sums(self) for feature in self.features) or OpenedSums()
+
 
 @dataclass(frozen=True)
 class ExchangeContext(RunContext):
@@ -218,7 +237,16 @@ class SetUpHooks:
     """What a feature adds to the set-up of a run. Every rank calls these hooks, in this order.
 
     The defaults add nothing. A hook that returns None leaves the work to another feature, or to the core.
+
+    Attributes:
+        cohort: A rule that draws the parties in place of the configured one.
+        needs_stateless_parties: Whether state that a party carries between rounds costs privacy.
+        accountant: The callback that reports epsilon.
     """
+
+    cohort: Cohort | None = None
+    needs_stateless_parties = False
+    accountant: Callback | None = None
 
     def place_parties(
         self,
@@ -237,12 +265,50 @@ class SetUpHooks:
         """Return the model-sized buffers of a rank that has this feature."""
         return buffers
 
-    def prepare(self, placed: PlacedModel, world: Transport, transport: Transport) -> None:
+    def prepare(
+        self, placed: PlacedModel, world: Transport, transport: Transport, record: PrivacyRecord
+    ) -> None:
         """Build what needs the parties and the model. This precedes the timing of the executors."""
+
+    def around_trial(self) -> AbstractContextManager[None]:
+        """Return a context manager around passes of the model whose effects are undone."""
+        return nullcontext()
+
+    def calibrate(
+        self, config: Config, work: LocalWork, sizes: Int64Array, cohort: Cohort, transport: Transport
+    ) -> Config:
+        """Return the configuration with the settings that depend on the local work."""
+        return config
+
+    def forecast(self, context: ExecutorContext, work: LocalWork) -> None:
+        """Declare what one round of ``work`` costs."""
+
+    def make_executor(
+        self, context: ExecutorContext, model: FlatModel, work: LocalWork, buffers: LocalBuffers
+    ) -> LoopExecutor | None:
+        """Build the executor that takes the local steps."""
+        return None
 
     def make_rounds(self, context: RunContext, metrics: UserMetrics | None) -> Rounds | None:
         """Build the rounds, if the feature is a mode of training."""
         return None
+
+    def make_opened_sums(self, context: RunContext) -> OpenedSums | None:
+        """Build the rules for opening a secure sum."""
+        return None
+
+    def make_exchange(
+        self, context: ExchangeContext, options: dict[str, Any], plain: Callable[[dict[str, Any]], Exchange]
+    ) -> Exchange | None:
+        """Build the exchange from the ``options`` of :class:`Exchange`. ``plain`` builds the usual one."""
+        return None
+
+    def make_transforms(self, context: ExchangeContext) -> Transforms | None:
+        """Build the transforms of the updates."""
+        return None
+
+    def extend_rounds(self, context: RunContext, rounds: Rounds) -> None:
+        """Add state or callbacks to the rounds."""
 
     def make_watch(self, config: Config, *, regrouped: bool) -> Watch | None:
         """Build a watch over the records. ``regrouped`` says that the ranks have changed during the run."""
@@ -260,3 +326,13 @@ class SetUpHooks:
 def first_answer[Answer](answers: Iterable[Answer | None]) -> Answer | None:
     """Return the first result of a hook that is not None."""
     return next((answer for answer in answers if answer is not None), None)
+
+
+@contextmanager
+def as_trial(model: FlatModel, features: Iterable[SetUpHooks], *, weights: bool = True) -> Iterator[None]:
+    """Surround passes of a placed model with a :func:`trial`, which the features may check."""
+    with ExitStack() as stack:
+        for feature in features:
+            stack.enter_context(feature.around_trial())
+        stack.enter_context(trial(model.module, weights=weights))
+        yield

@@ -16,15 +16,13 @@ from hpc_fl.config.accept import UNTRAINED_LAYERS, how_to_accept
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.rng import key
-from hpc_fl.engine.addons import compression_addon, privacy_addon
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
-from hpc_fl.engine.assemble.context import ExchangeContext, RunContext, first_answer
+from hpc_fl.engine.assemble.context import ExchangeContext, RunContext, as_trial, first_answer
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
-from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
-from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
 from hpc_fl.engine.assemble.selection import make_selection
 from hpc_fl.engine.assemble.training.evaluation import (
@@ -91,23 +89,13 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         rounds.registry.expect_party_state("function")
     if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
-    drawn = context.drawn
-    if is_private(context.config) and isinstance(drawn, privacy_addon.SecretCohort) and drawn.rate is None:
-        attributes = context.executors.attributes
-        if attributes is not None and attributes.keeps != "nothing":
-            rounds.registry.expect_party_state("attributes")
-        context.record.party_state = rounds.registry.party_components
 
     # Add the callbacks that act inside a round.
     if context.server is not None:
         server = ServerMessages(context.server, context, rounds.params)
         rounds.callbacks = CallbackGroup([server, *rounds.callbacks.members])
-    if (guard := context.executors.guard) is not None:
-        rounds.is_private = True
-        checks = privacy_addon.ModelChecks(
-            guard, checks_updates=context.config.training.dp is None, reset_params=rounds.reset_params
-        )
-        rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
+    for feature in context.features:
+        feature.extend_rounds(context, rounds)
     # This is the noise that the codec causes, and not that of differential privacy.
     has_noise = isinstance(rounds, GlobalModelRounds) and _measures_noise(context)
     if context.scorer is not None:  # With the user's evaluation function, that noise is not measured.
@@ -181,7 +169,7 @@ def trying_evaluator(context: RunContext) -> Iterator[None]:
     """Surround the building of an evaluator, which scores the initial model and tries its metrics."""
     work = context.work
     numpy_seed = seeded_numpy(key(work.seed, Stream.EVALUATION), enabled=work.seeds_numpy)
-    with as_trial(context.model, context.executors.guard), numpy_seed:
+    with as_trial(context.model, context.features), numpy_seed:
         yield
 
 
@@ -205,7 +193,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     parties = context.parties
 
     # Build the exchange and the scheduler. A lean rank saves memory by sending from its working model.
-    opened = make_opened_sums(context)
+    opened = context.make_opened_sums()
     can_send_model = context.training_placement.division is None and model.dtype == torch.float32
     is_lean = can_send_model and lean.is_lean(
         config, model.device, model.n, len(parties.store), context.transport.size, own_hooks=context.own_hooks
@@ -293,12 +281,6 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
     """Yield the callbacks that act on the global model, in the order in which they act."""
     config = context.config
     model = context.model
-    if config.exchange.secure is not None and config.data.local:
-        every = config.checkpoint.every
-        keep = config.checkpoint.keep
-        yield privacy_addon.OpenedRounds(
-            opened, present_parties(context), None if every is None else every * keep
-        )
     if strategy.sums_updates and allows_absent_sites(config):
         lossless = not config.exchange.compresses
         yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
@@ -308,7 +290,7 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
     if config.training.prune is not None:
         yield make_pruning(config.training.prune, model, stale_starts=config.mode.trains_in_background)
     if isinstance(context.executor, Cocoa):
-        yield DualityGap(context.executor, opened, present_parties(context))
+        yield DualityGap(context.executor, opened, context.present_parties)
 
 
 def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | None) -> StreamingRounds:

@@ -32,7 +32,7 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.context import ExecutorContext, RunContext, SetUpHooks
+from hpc_fl.engine.assemble.context import ExecutorContext, RunContext, SetUpHooks, as_trial, first_answer
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.reading import read_data
@@ -40,7 +40,6 @@ from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.splits.party_ranks import divide_ranks
 from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
-from hpc_fl.engine.assemble.privacy import as_trial, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.executor import choose_executor, make_executor
 from hpc_fl.engine.assemble.training.work import (
@@ -63,12 +62,10 @@ from hpc_fl.engine.plan.models.devices import main_device
 from hpc_fl.engine.plan.resolve import with_collective, with_training
 from hpc_fl.engine.plan.stable_rate import with_stable_rate
 from hpc_fl.engine.plan.training.ambiguity import require_one_reading
-from hpc_fl.engine.plan.training.dp_sgd import noise_multiplier
 from hpc_fl.engine.plan.training.function import (
     evaluation_function,
     local_function,
     server_function,
-    why_no_epsilon,
 )
 from hpc_fl.engine.plan.training.group_memory import with_group_size
 from hpc_fl.engine.trials.attributes import attribute_rules, find_state
@@ -343,26 +340,21 @@ def _with_training(
     flat = placed.flat
     algorithm = placed.algorithm
     record = PrivacyRecord()
-    for feature in features:
-        feature.prepare(placed, world, transport)
-    # Record each reason for which no epsilon holds in this run.
-    for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
-        record.no_bound(reason)
-
-    # The rule that draws each round's parties.
-    secret = make_secret_cohort(placed.config, world)
-    drawn = secret or make_cohort(placed.config, parties.sizes)
-    cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
-
-    # The local training.
     ledger = Ledger()
     buffers = make_local_buffers(placed.config, flat, ledger, shares_nothing=placed.built.shares_nothing)
     buffers.mail.why_no_weight = why_no_weight(placed.config)
-    guard = make_model_guard(placed.config, placed.built, flat, record, placed.before)
+    for feature in features:
+        feature.prepare(placed, world, transport, record)
+
+    # The rule that draws each round's parties.
+    of_feature = first_answer(feature.cohort for feature in features)
+    drawn = of_feature or make_cohort(placed.config, parties.sizes)
+    cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
+
+    # The local training.
     accepted = placed.before.accepted.union(placed.config.accept)
-    # A secret cohort of fixed size amplifies the guarantee only if no party carries state.
-    state_costs_privacy = secret is not None and secret.rate is None
-    with as_trial(flat, guard, weights=False):  # Few runs call the model here, and those copy its weights.
+    state_costs_privacy = any(feature.needs_stateless_parties for feature in features)
+    with as_trial(flat, features, weights=False):  # Few runs call the model here. Those copy its weights.
         found = find_state(
             placed.config,
             placed.built,
@@ -372,7 +364,7 @@ def _with_training(
             accepted,
             state_costs_privacy=state_costs_privacy,
         )
-        config, work, choice = _plan_training(placed, cohort, record, transport, given)
+        config, work, choice = _plan_training(placed, cohort, transport, features, given)
     may_have_state = bool(found.names) or SHARED_ATTRIBUTES in config.accept
     training_placement, store = place_training(
         config, algorithm.strategy, parties, flat, work, given.callbacks, transport, found.names
@@ -397,7 +389,7 @@ def _with_training(
         transport=transport,
         ledger=ledger,
         record=record,
-        guard=guard,
+        features=features,
         function=given.local,
         party_names=parties.names,
         accepted=accepted,
@@ -408,7 +400,7 @@ def _with_training(
     def after_reload(sizes: Int64Array) -> Cohort:
         """Renew the privacy forecast, and return the cohort rule for the parties' new ``sizes``."""
         executors.forecast(work)
-        return secret or make_cohort(config, sizes)
+        return of_feature or make_cohort(config, sizes)
 
     nodes = ceil(world.size / world.local_size)
     return RunContext(
@@ -433,7 +425,6 @@ def _with_training(
         own_callbacks=bool(given.callbacks),
         server=given.server,
         checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes),
-        features=features,
         ledger=ledger,
         online=Online(config, read, parties, transport, flat.device, after_reload, record),
         stages=placed.stages,
@@ -445,8 +436,8 @@ def _with_training(
 def _plan_training(
     placed: PlacedModel,
     cohort: Cohort,
-    record: PrivacyRecord,
     transport: Transport,
+    features: Sequence[SetUpHooks],
     given: Given,
 ) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
     """Resolve the local work, its noise and its executor, and return the configuration that names them."""
@@ -467,7 +458,8 @@ def _plan_training(
         work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training.steps, speeds)))
     require_separable_loss(config, flat, work.loss, parties.dataset)
 
-    multiplier = noise_multiplier(config, work, parties.sizes, cohort, record, transport)
+    for feature in features:
+        config = feature.calibrate(config, work, parties.sizes, cohort, transport)
     choice = choose_executor(
         config,
         flat,
@@ -479,4 +471,4 @@ def _plan_training(
         split=stages is not None,
         own_callbacks=bool(given.callbacks),
     )
-    return with_training(config, speeds, multiplier, choice), work, choice
+    return with_training(config, speeds, choice), work, choice

@@ -7,7 +7,7 @@ from typing import Any
 
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.engine.assemble.context import ExchangeContext, RunContext
-from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.assemble.exchanges.transforms import build_transforms, make_transforms
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.engine.parties.parties import Alignment
 from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND
@@ -61,7 +61,7 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
     context.record.no_bound(VERTICAL_NO_BOUND)
     clip = config.exchange.transforms[-2]  # The last one is the noise.
     event = Event("sample", noise.multiplier, "replace_one")
-    earlier_transforms = make_transforms(context, before_noise=True)
+    earlier_transforms = Transforms(build_transforms(context, config.exchange.transforms[:-2]))
     mechanism = GaussianMechanism(clip.options()["norm"], event, context.record)
     return earlier_transforms, mechanism
 

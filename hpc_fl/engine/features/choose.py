@@ -2,6 +2,7 @@
 
 from hpc_fl.config import Config
 from hpc_fl.engine.addons.loader import IMPORTING
+from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.session.feature import Feature
 
 
@@ -16,4 +17,8 @@ def choose_features(config: Config) -> list[Feature]:
         with IMPORTING:
             from hpc_fl.engine.features.gossip.feature import Gossip
         features.append(Gossip(config))
+    if is_private(config) or config.exchange.secure is not None:
+        with IMPORTING:
+            from hpc_fl.engine.features.privacy.feature import Privacy
+        features.append(Privacy())
     return features

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+import numpy as np
+
 from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
 from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
@@ -43,3 +45,9 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
     paired = (strategy.spec.by_share and strategy.spec.keeps) or (solver and solver.name == "cocoa")
     by_samples = strategy.options().get("weighting", "samples") != "equal"
     return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
+
+
+def arrivals_per_round(config: Config, sizes: Int64Array) -> int:
+    """Return how often one party can arrive in a round: repeatedly if a buffer exceeds the parties."""
+    buffer = int(config.strategy.options().get("buffer", 1))
+    return buffer if buffer > np.count_nonzero(sizes) else 1

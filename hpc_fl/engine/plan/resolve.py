@@ -83,13 +83,15 @@ def with_split(config: Config, settings: Mapping[str, object]) -> Config:
     return _with_values(config, {f"parallel.{key}": value for key, value in settings.items()})
 
 
-def with_training(
-    config: Config, speeds: tuple[float, ...] | None, multiplier: float | None, executor: ExecutorChoice
-) -> Config:
-    """Step 6: set the parties' speeds, the noise multiplier of DP-SGD, and the executor with its threads."""
+def with_multiplier(config: Config, multiplier: float) -> Config:
+    """Step 6: set the noise multiplier of DP-SGD."""
+    return _with_values(config, {"training.dp.multiplier": multiplier})
+
+
+def with_training(config: Config, speeds: tuple[float, ...] | None, executor: ExecutorChoice) -> Config:
+    """Step 6: set the parties' speeds, and the executor with its threads."""
     values = {
         "training.speeds": speeds,
-        "training.dp.multiplier": multiplier,
         "training.executor": executor.name,
         "comm.threads": executor.threads,
     }

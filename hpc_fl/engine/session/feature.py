@@ -51,6 +51,9 @@ class Feature(SetUpHooks):
 
     loop: type[Federation] | None = None
 
+    def before_files(self, start: SessionStart) -> None:
+        """Read what earlier sessions have stored, before the run's files are rewritten (collective)."""
+
     def write_beginning(self, folder: RunDir, context: RunContext) -> None:
         """Write further files that describe the run. One rank per folder calls this."""
 

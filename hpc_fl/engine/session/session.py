@@ -50,9 +50,8 @@ from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_rounds
 from hpc_fl.engine.assemble.context import first_answer
-from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
+from hpc_fl.engine.assemble.data.resume import read_resume_info
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
-from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.run import Given, Settled, assemble_run
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
@@ -407,22 +406,9 @@ class Session:
         storage = start.storage
         folder = storage.folder
         recovering = start.recovery.repeated
-        snapshot = storage.snapshot
-        privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
-            context.config,
-            context.record,
-            context.world,
-            folder=folder,
-            keeps_files=storage.keeps_files,
-            resume=start.resume,
-            snapshot=snapshot,
-            scores_are_private=context.parties.test is None,
-            warn=self._warn,
-            names=context.parties.store.names if allows_absent_sites(context.config) else (),
-            worker=self._recovery.worker,
-            recovering=self._recovery.repeated,
-            before=self._before,
-        )
+        for feature in self._features:
+            feature.before_files(start)
+        privacy = context.accountant
         limits = self._agreement.make_limits(context, start.rounds_done, self._handover.cleanup)
 
         if storage.keeps_files and not (recovering and folder.config.exists()):

@@ -17,14 +17,13 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
 from hpc_fl.core.multidevice.forward import DeviceDispatcher
 from hpc_fl.core.slots import cast_input
-from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
-from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties
 from hpc_fl.engine.assemble.models.model import make_model
 from hpc_fl.engine.assemble.training.evaluation import evaluation_loss, score_model
 from hpc_fl.engine.plan.training.loss import check_outputs
 from hpc_fl.engine.rounds.student import StudentTrainer, samples_of_parties, widened_to_sites
+from hpc_fl.privacy.opened_scores import keep_scores, pooled_scores
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.objectives.objective import standard_loss
@@ -61,9 +60,9 @@ class Student:
 
         # A secure sum must not be opened twice with different sites, because the difference would show one
         # site's part. If the distillation has run before, its stored result is used.
-        opened = make_opened_sums(context)
+        opened = context.make_opened_sums()
         purpose = self._purpose()
-        parties = present_parties(context)
+        parties = context.present_parties
         claim = opened.claim(purpose, parties, {"values": (model.n,)})
         if claim.repeated:
             model.load(torch.from_numpy(claim.result["values"]).to(model.device))
@@ -73,11 +72,11 @@ class Student:
             claim.keep(lambda: {"values": model.values.detach().cpu().numpy()})
 
         if "scores" in claim.result:
-            return Scores(party_accuracy=None, **privacy_addon.pooled_scores(claim))
+            return Scores(party_accuracy=None, **pooled_scores(claim))
         if claim.repeated:  # Scores of these sites would differ from any earlier ones by single sites'.
             return Scores(float("nan"), None, None, repeated=True)
         scores = score_model(context, model, standard_loss(evaluation_loss(context.work.loss)))
-        privacy_addon.keep_scores(claim, scores)
+        keep_scores(claim, scores)
         return scores
 
     def _purpose(self) -> str:

@@ -16,12 +16,12 @@ import torch
 from torch import nn
 
 from hpc_fl.data.batch import Batch
-from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.trials.forward import copies_inputs, give_copies_of_inputs, trial_forward
 from hpc_fl.engine.trials.probe import find_call
 from hpc_fl.models.state.object_state import ObjectState
 from hpc_fl.models.state.preserve import Digest, ModuleState
 from hpc_fl.models.state.set_up import as_set_up
+from hpc_fl.privacy.public_batch import run_on_public_batch
 
 
 @dataclass
@@ -116,4 +116,4 @@ def _rehearse(module: nn.Module, like: Batch) -> None:
             for layer, training in modes.items():
                 layer.training = training
 
-    privacy_addon.run_on_public_batch(run, like)
+    run_on_public_batch(run, like)

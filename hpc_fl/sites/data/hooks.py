@@ -17,7 +17,7 @@ from hpc_fl.data.paths import matching_files
 from hpc_fl.data.people import RunPeople, known_people
 from hpc_fl.data.source import Array
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.exchanges.opened import require_enough_sites
+from hpc_fl.engine.features.privacy.opened import require_enough_sites
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.parties.stores import Stores
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo

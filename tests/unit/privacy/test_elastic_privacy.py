@@ -18,7 +18,7 @@ from hpc_fl.comm.gate import declare, with_gate
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.callbacks import privacy_store
-from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.features.privacy.account_store import AccountStore
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError
 from hpc_fl.privacy.account import Account, decode_calls

@@ -12,7 +12,7 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
-from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.features.privacy.account_store import AccountStore
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import CheckpointError, ConfigError, PrivacyError

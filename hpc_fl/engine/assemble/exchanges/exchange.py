@@ -1,4 +1,4 @@
-"""Builds the exchange of a run that has a global model, by its collective and its privacy."""
+"""Builds the exchange of a run that has a global model, by its collective."""
 
 from __future__ import annotations
 
@@ -6,19 +6,16 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
-
-from torch import Tensor
+from typing import Any
 
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
 from hpc_fl.config import Config
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.addons import compression_addon, privacy_addon
 from hpc_fl.engine.addons.loader import IMPORTING
-from hpc_fl.engine.assemble.context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.dense import DENSE, make_dense_exchange
+from hpc_fl.engine.assemble.context import ExchangeContext, first_answer
+from hpc_fl.engine.assemble.exchanges.dense import make_dense_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.plan.paired import damping_of
 from hpc_fl.exchange import Exchange
@@ -75,9 +72,11 @@ def make_exchange(context: ExchangeContext) -> Exchange:
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     plain = partial(_builder(config), context)
-    if config.exchange.secure is not None or config.exchange.noise is not None:
-        float_sum = partial(_float_sum, context)
-        return privacy_addon.make_private_exchange(context, options, plain=plain, float_sum=float_sum)
+    of_feature = first_answer(feature.make_exchange(context, options, plain) for feature in context.features)
+    if of_feature is not None:
+        return of_feature
+    assert config.exchange.secure is None
+    assert config.exchange.noise is None
     return plain(options | {"transforms": make_transforms(context)})
 
 
@@ -107,28 +106,3 @@ def _delay_compensation(context: ExchangeContext) -> dict[str, Any]:
     if algorithm.bounds_extrapolation:
         lookahead = min(lookahead, strategy.longest_lookahead())
     return {"lookahead": lookahead, "guard": guard}
-
-
-def _float_sum(context: ExchangeContext) -> privacy_addon.SumOverRanks:
-    """Return an in-place float32 sum over the ranks, through the servers if there are any."""
-    transport = context.transport
-    ledger = context.ledger
-    servers = context.config.comm.servers
-    if not servers:
-        return cast(
-            privacy_addon.SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce
-        )
-    sharded = compression_addon.reduction(
-        transport,
-        feedback=False,
-        mean=False,
-        ledger=ledger,
-        collective=compression_addon.Sharded,
-        servers=servers,
-    )
-
-    def add(values: Tensor) -> None:
-        is_worker = transport.rank < transport.size - servers  # The servers are the last ranks.
-        sharded.allreduce(values, float(is_worker))
-
-    return add

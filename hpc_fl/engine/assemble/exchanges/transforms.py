@@ -1,139 +1,53 @@
-"""Builds the transforms of an exchange, such as clipping and noise, from the configuration."""
+"""Builds the transforms of an exchange, such as clipping, from the configuration."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS, OPENED_SUMS
-from hpc_fl.config.modes import Mode
-from hpc_fl.config.privacy import AdaptiveClipSection
-from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.engine.addons import privacy_addon
-from hpc_fl.engine.assemble.context import ExchangeContext
+from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS
+from hpc_fl.config.section import Named
+from hpc_fl.engine.assemble.context import ExchangeContext, first_answer
 from hpc_fl.engine.plan.components import component
-from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.exchange.robust.attack import NanAttack
-from hpc_fl.privacy.opened import UPDATES_SUM
-from hpc_fl.privacy.packages import require_packages
-from hpc_fl.privacy.record import Event
-
-if TYPE_CHECKING:
-    from hpc_fl.privacy.secure_sum import SecureSum
 
 
-def make_transforms(
-    context: ExchangeContext,
-    secure: SecureSum | None = None,
-    *,
-    in_sum: bool = False,
-    before_noise: bool = False,
-) -> Transforms:
-    """Build the configured transforms in their order.
+def make_transforms(context: ExchangeContext) -> Transforms:
+    """Build the configured transforms in their order."""
+    of_feature = first_answer(feature.make_transforms(context) for feature in context.features)
+    if of_feature is not None:
+        return of_feature
+    return Transforms(build_transforms(context, context.config.exchange.transforms))
 
-    Args:
-        context: The model and the ranks that the transforms serve.
-        secure: Sums the numbers that no rank may see singly. None if they may be sent in the clear.
-        in_sum: Whether the exchange adds the noise itself, to an integer sum.
-        before_noise: Whether to leave out the last two transforms, which are the clipping and the noise.
 
-    Raises:
-        ConfigError: If noise is configured and a part of the model would be published without it.
-    """
-    section = context.config.exchange
-    sections = section.transforms[:-2] if before_noise else section.transforms
-    attack = context.config.attack
-    # Each transform's factory takes those of these arguments that it has parameters for.
+def build_transforms(context: ExchangeContext, sections: Sequence[Named], **replaced: Any) -> list[Any]:
+    """Construct the transforms of ``sections``. Each takes those arguments that it has parameters for."""
     arguments: dict[str, Any] = {
         "counts": context.counts,
         "segments": [segment.stop - segment.start for segment in context.segments],
         "transport": context.transport,
         "ledger": context.ledger,
         "expected": context.cohort.expected(),
-        "add_up": partial(_add_up, context, secure),
+        "add_up": partial(_add_up, context),
+        **replaced,
     }
-    if section.noise is not None and not before_noise:
-        require_packages()
-        _check_noise_covers_all(context)
-        arguments |= {
-            "counts": Ledger(),  # The exact number of clipped updates is not published.
-            "multiplier": section.noise.multiplier,
-            "record": context.record,
-            "sampling": _cohort_for_amplification(context),
-            "in_sum": in_sum,
-        }
-    hides_counts = secure is not None and section.noise is None and bool(section.transforms)
-    if hides_counts:  # Whether a site's update was clipped would bound its norm.
-        arguments["counts"] = Ledger()
-
+    attack = context.config.attack
     transforms: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
-    for transform_section in sections:
+    for section in sections:
         # A factory with a `clip` parameter gets the preceding transform.
         clip = {"clip": transforms[-1]} if transforms else {}
-        transforms.append(component(transform_section, "exchange.transforms", **arguments, **clip)())
-    if hides_counts:
-        published = context.counts if context.transport.rank == 0 else Ledger()
-        transforms.append(privacy_addon.SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
-    return Transforms(transforms)
+        transforms.append(component(section, "exchange.transforms", **arguments, **clip)())
+    return transforms
 
 
-def _check_noise_covers_all(context: ExchangeContext) -> None:
-    config = context.config
-    model = context.model
-    # The last two transforms are the clipping and the noise.
-    if any(isinstance(transform, AdaptiveClipSection) for transform in config.exchange.transforms[:-2]):
-        context.record.no_bound(
-            "an adaptive_clip that is not directly before the noise also reads the updates"
-        )
-    if not model.buffer_segments and not model.local_state():
-        return
-
-    if model.buffer_segments or model.shared == model.trainable:
-        problem = (
-            "the model has buffers (BatchNorm) that are sent without noise. Use GroupNorm or LayerNorm, or "
-            "training.buffers: constant"
-        )
-    else:
-        problem = (
-            "training.personal: the final model holds the mean of the personal parameters. Remove that option"
-        )
-    raise ConfigError(f"exchange.transforms: noise covers only the updates, but {problem}.")
-
-
-def _cohort_for_amplification(context: ExchangeContext) -> privacy_addon.SecretCohort | None:
-    """Return the rule for cohorts if the exchange and the mode reveal nothing about its draws.
-
-    The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
-    """
-    cohort = context.drawn
-    config = context.config
-    noise = context.config.exchange.noise
-    # Local noise shows the size of the cohort, and a codec's random choices can show its members.
-    if not isinstance(cohort, privacy_addon.SecretCohort) or noise is None or noise.where == "local":
-        return None
-    # The parties of a rank train in turn, so under a deadline one drawn party can make several others late.
-    return None if config.mode is Mode.DEADLINE else cohort
-
-
-def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, deviation: float) -> float:
-    """Sum a count of clipped updates over the ranks, where the exchange does not sum it itself."""
-    if context.opened.is_repeated(UPDATES_SUM):  # No site contributes to a round that is replayed.
-        return 0.0
+def _add_up(context: ExchangeContext, number: float, deviation: float) -> float:
+    """Sum a count of clipped updates over the ranks."""
+    assert not deviation, "a run with noise has its own sum"
     total = torch.tensor([number], dtype=torch.float32)
-    if secure is None:
-        declare(context.transport, CLIPPING_COUNTS).allreduce(total)
-    else:
-        secure.allreduce(total)
-    if deviation:  # The standard deviation of the count's noise. Rank 0 adds it, so that all get one result.
-        if context.transport.rank == 0:
-            norm = float(context.config.parties)
-            mechanism = privacy_addon.GaussianMechanism(
-                norm, Event("party", deviation / norm), context.record
-            )
-            total[:] = mechanism.release_sum(total)
-        declare(context.transport, OPENED_SUMS).broadcast(total)
+    declare(context.transport, CLIPPING_COUNTS).allreduce(total)
     return total.item()

@@ -20,17 +20,15 @@ from hpc_fl.config.training import Training
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.run_warnings import recorded
-from hpc_fl.engine.addons import privacy_addon
-from hpc_fl.engine.assemble.context import ExecutorContext
+from hpc_fl.engine.assemble.context import ExecutorContext, first_answer
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
+from hpc_fl.engine.plan.cohort import arrivals_per_round
 from hpc_fl.engine.plan.data.data_privacy import is_private
 from hpc_fl.engine.plan.data.resume_info import FROZEN_WRITES
-from hpc_fl.engine.plan.training.dp_sgd import arrivals_per_round, dp_sgd_of
 from hpc_fl.engine.trials.attributes import parties_share_module
 from hpc_fl.engine.trials.changing_frozen import make_frozen_watch
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models.validation import linear_layer
-from hpc_fl.privacy.packages import require_packages
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
@@ -195,11 +193,11 @@ def _gradient_executor(
     """Build an executor that takes the local steps itself, by calling the module."""
     training = context.config.training
     store = context.store
-    if training.dp is not None:
-        require_packages()
-        settings = dp_sgd_of(context.config, context.sizes)
-        guard = None if context.guard is None else context.guard.for_model(model)
-        return privacy_addon.PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
+    if executor := first_answer(
+        feature.make_executor(context, model, work, buffers) for feature in context.features
+    ):
+        return executor
+    assert training.dp is None
     if training.executor == VmapExecutor.name:
         try:
             return VmapExecutor(model, store, work)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.gate import declare
@@ -47,6 +47,7 @@ from hpc_fl.gossip.blocks import with_neighbours_together
 from hpc_fl.gossip.rules import GossipRun
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.gossip.training import Choice, warnings_of
+from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.strategies import MODEL, Decentralised
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
@@ -91,9 +92,12 @@ class Gossip(Feature):
         return with_neighbours_together(placement, loads, edges, machines)
 
     def count_buffers(self, buffers: RunBuffers) -> GossipBuffers:
-        return GossipBuffers(**vars(buffers), strategy=self._strategy)
+        shared = {field.name: getattr(buffers, field.name) for field in fields(RunBuffers)}
+        return GossipBuffers(**shared, strategy=self._strategy)
 
-    def prepare(self, placed: PlacedModel, world: Transport, transport: Transport) -> None:
+    def prepare(
+        self, placed: PlacedModel, world: Transport, transport: Transport, record: PrivacyRecord
+    ) -> None:
         parties = placed.parties
         self.schedule = make_schedule(
             placed.config,

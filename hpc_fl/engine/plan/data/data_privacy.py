@@ -18,7 +18,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Source
 from hpc_fl.data.splits.split import SplitRule
-from hpc_fl.engine.addons import privacy_addon
+from hpc_fl.privacy.record import no_guarantee_error
 
 _BY_LABELS: Final = ("dirichlet", "shards")
 VERTICAL_NO_BOUND: Final = (
@@ -64,7 +64,7 @@ def require_guarantee(config: Config, reasons: Sequence[str]) -> None:
     The accountant refuses such a run too, but only after the set-up has sent its exact statistics.
     """
     if reasons and needs_guarantee(config):
-        raise privacy_addon.no_guarantee_error(reasons, guarantee_advice(config))
+        raise no_guarantee_error(reasons, guarantee_advice(config))
 
 
 def split_rule(config: Config, *, legacy: bool = False) -> SplitRule:

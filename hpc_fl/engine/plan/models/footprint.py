@@ -20,7 +20,6 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config
 from hpc_fl.core.flat.segments import real_numel
-from hpc_fl.engine.addons import privacy_addon
 from hpc_fl.engine.plan.algorithm import Algorithm
 from hpc_fl.engine.plan.collective import uses_feedback
 from hpc_fl.engine.plan.components import codec_classes
@@ -73,6 +72,7 @@ class RunBuffers:
         algorithm: The decisions about the strategy and the compression.
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
         through_host: Whether the transport copies a GPU's updates to host memory.
+        per_sample_gradients: The copies that local training holds for single samples, as DP-SGD does.
     """
 
     config: Config
@@ -83,6 +83,7 @@ class RunBuffers:
     algorithm: Algorithm
     own_hooks: bool = False
     through_host: bool = False
+    per_sample_gradients: float = 0
 
     _shared_model: ClassVar[str] = "global model"
 
@@ -111,7 +112,7 @@ class RunBuffers:
         late = self._late_state
         step, scratch = self._step_temporaries()
         return Footprint(
-            training=resident - late + self._rollback() + self._per_sample_gradients(),
+            training=resident - late + self._rollback() + self.per_sample_gradients,
             between=idle + max(1, self._rollback() + self._round_temporaries(), self._checkpoint()),
             least=self._least(needs),
             step=late + step,
@@ -320,14 +321,6 @@ class RunBuffers:
     def _unaccepted_state(self, of_training: float) -> float:
         """Count the earlier state of all parties that wait to be accepted, given that of one's training."""
         return self._active * (of_training + self.config.strategy.spec.keeps)
-
-    def _per_sample_gradients(self) -> float:
-        """Count the gradients that DP-SGD computes together, and their clipped sum."""
-        training = self.config.training
-        if training.dp is None:
-            return 0
-        together = privacy_addon.samples_at_once(self._elements)
-        return 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
         """Count the most copies that the strategy, pruning or the exchange needs for a moment in a round."""

@@ -24,19 +24,11 @@ from typing import Any
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.engine.callbacks.base import Callback
-from hpc_fl.engine.callbacks.privacy_store import AccountStore, snapshot_of
+from hpc_fl.engine.features.privacy.account_store import AccountStore, snapshot_of
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.privacy.account import (
-    Account,
-    Guarantee,
-    decode_calls,
-    encode_calls,
-    no_guarantee_error,
-    scale_calls,
-    worst_epsilon,
-)
-from hpc_fl.privacy.record import Calls, Event, Group, PrivacyRecord
+from hpc_fl.privacy.account import Account, Guarantee, decode_calls, encode_calls, scale_calls, worst_epsilon
+from hpc_fl.privacy.record import Calls, Event, Group, PrivacyRecord, no_guarantee_error
 from hpc_fl.training.evaluation.evaluate import Scores
 
 

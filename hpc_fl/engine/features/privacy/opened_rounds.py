@@ -2,34 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-import numpy as np
-
 from hpc_fl.engine.callbacks.server import ServerCallback
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.privacy.opened import Claim, OpenedSums
+from hpc_fl.privacy.opened import OpenedSums
+from hpc_fl.privacy.opened_scores import keep_scores, pooled_scores
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
 
 logger = logging.getLogger(__name__)
 
 _CHANGED: Final = "last changed in round"
-_POOLED_SCORES: Final = (
-    "loss",
-    "accuracy",
-    "f1",
-    "told",
-    "metrics",
-    "withheld",
-    "own_loss",
-    "own_accuracy",
-    "own_metrics",
-)
-"""The attributes of :class:`Scores` that are computed from sums over all sites."""
 
 
 @dataclass(eq=False)
@@ -82,14 +68,3 @@ class OpenedRounds(ServerCallback):
         scores = evaluator()
         keep_scores(claim, scores)
         return scores
-
-
-def keep_scores(claim: Claim, scores: Scores) -> None:
-    """Keep the scores of all sites together with the result of a sum."""
-    pooled = {name: getattr(scores, name) for name in _POOLED_SCORES}
-    claim.keep(lambda: {"scores": np.frombuffer(json.dumps(pooled).encode(), np.uint8)})
-
-
-def pooled_scores(claim: Claim) -> dict[str, Any]:
-    """Return the attributes of :class:`Scores` that :func:`keep_scores` has kept."""
-    return dict(json.loads(claim.result["scores"].tobytes()))

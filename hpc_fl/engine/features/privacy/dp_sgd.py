@@ -16,29 +16,27 @@ from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT, SHARED_SETTINGS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.addons import privacy_addon
+from hpc_fl.engine.plan.cohort import arrivals_per_round
 from hpc_fl.errors import ConfigError
+from hpc_fl.privacy.account import (
+    decode_calls,
+    encode_calls,
+)
+from hpc_fl.privacy.accounting import calibrate, epsilon_of
+from hpc_fl.privacy.dp_sgd import DpSgd
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import LocalWork
 
 
-def dp_sgd_of(config: Config, sizes: Int64Array, multiplier: float | None = None) -> privacy_addon.DpSgd:
+def dp_sgd_of(config: Config, sizes: Int64Array, multiplier: float | None = None) -> DpSgd:
     """Return the settings of ``training.dp``, with another ``multiplier`` if one is given."""
     section = config.training.dp
     assert section is not None
     multiplier = multiplier or section.multiplier
     assert multiplier is not None, "the final configuration has the result of noise_multiplier"
-    return privacy_addon.DpSgd(
-        section.norm, multiplier, section.sampling, sizes if config.data.online else None
-    )
-
-
-def arrivals_per_round(config: Config, sizes: Int64Array) -> int:
-    """Return how often one party can arrive in a round: repeatedly if a buffer exceeds the parties."""
-    buffer = int(config.strategy.options().get("buffer", 1))
-    return buffer if buffer > np.count_nonzero(sizes) else 1
+    return DpSgd(section.norm, multiplier, section.sampling, sizes if config.data.online else None)
 
 
 def forecast_local_work(
@@ -70,8 +68,8 @@ def noise_multiplier(
     cohort: Cohort,
     record: PrivacyRecord,
     transport: Transport,
-) -> float | None:
-    """Return ``training.dp.multiplier``, or None without DP-SGD. Every rank must call this.
+) -> float:
+    """Return ``training.dp.multiplier``. Every rank must call this.
 
     A missing one is the smallest with which the most exposed party's budget lasts for all rounds.
 
@@ -88,8 +86,7 @@ def noise_multiplier(
     """
     section = config.training.dp
     budget = config.privacy
-    if section is None:
-        return None
+    assert section is not None
     if section.multiplier is not None:
         return section.multiplier
     if budget.epsilon is None:
@@ -115,9 +112,9 @@ def noise_multiplier(
     # a check. Each item ``i`` is ((event, earlier calls), count).
     for (event, before), count in sorted(counts.items(), key=lambda i: -((i[0][0].rate or 1) ** 2) * i[1]):
         calls = partial(_calls, dict(before), event, count)
-        if not multiplier or privacy_addon.epsilon_of(calls(multiplier), budget.delta) > budget.epsilon:
+        if not multiplier or epsilon_of(calls(multiplier), budget.delta) > budget.epsilon:
             try:
-                multiplier = privacy_addon.calibrate(calls, budget.epsilon, budget.delta)
+                multiplier = calibrate(calls, budget.epsilon, budget.delta)
             except ConfigError as error:
                 raise ConfigError(f"privacy.epsilon: {error}") from error
 
@@ -134,9 +131,9 @@ def _calls(earlier: Mapping[Event, int], event: Event, count: int, multiplier: f
 def _spent(record: PrivacyRecord, transport: Transport) -> dict[Group, Counter[Event]]:
     """Return the calls that all ranks have recorded so far, by group."""
     by_group: dict[Group, Counter[Event]] = {}
-    rank_calls = json.dumps(privacy_addon.encode_calls(record.calls())).encode()
+    rank_calls = json.dumps(encode_calls(record.calls())).encode()
     for encoded in allgather_bytes(declare(transport, PRIVACY_ACCOUNT), rank_calls):
-        for (group, event), count in privacy_addon.decode_calls(json.loads(encoded)).items():
+        for (group, event), count in decode_calls(json.loads(encoded)).items():
             by_group.setdefault(group, Counter())[event] += count
     return by_group
 

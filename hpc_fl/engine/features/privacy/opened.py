@@ -11,11 +11,6 @@ from hpc_fl.errors import ConfigError, PrivacyError, few
 from hpc_fl.privacy.opened import MIN_SECURE_PARTIES, MIN_SECURE_SITES, OpenedSums
 
 
-def present_parties(context: RunContext) -> list[int]:
-    """Return the ids of this rank's parties that have samples."""
-    return [party for party in context.parties.store.party_ids if context.parties.sizes[party]]
-
-
 def _sites_with_data(context: RunContext) -> int:
     sizes = context.parties.sizes
     return sum(any(sizes[party] for party in hosted) for hosted in context.parties.placement)
@@ -32,7 +27,7 @@ def require_enough_sites(config: Config, sites: int) -> None:
 
 
 def make_opened_sums(context: RunContext) -> OpenedSums:
-    """Return the rules of a run with secure aggregation under ``data.local``, and no rules for other runs.
+    """Return the rules of a run with secure aggregation under ``data.local``.
 
     A sum needs three sites, or all sites if the run accepts fewer, and as many as any site's policy demands.
 
@@ -41,8 +36,6 @@ def make_opened_sums(context: RunContext) -> OpenedSums:
         PrivacyError: On every rank, if so many sites are absent that masks would hide none.
     """
     config = context.config
-    if config.exchange.secure is None or not config.data.local:
-        return OpenedSums()
     sites = _sites_with_data(context)
     names = context.parties.store.names
     hosted = {party for ids in context.parties.placement for party in ids}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch import Tensor
 
@@ -18,8 +18,10 @@ from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
 from hpc_fl.core.flat import STATISTICS
+from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.assemble.context import ExchangeContext
-from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.assemble.exchanges.dense import DENSE
+from hpc_fl.engine.features.privacy.transforms import make_private_transforms
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.private import LocalNoiseExchange, NoisySumExchange
@@ -42,9 +44,7 @@ SumOverRanks = Callable[[Tensor], None]
 def make_private_exchange(
     context: ExchangeContext,
     options: dict[str, Any],
-    *,
     plain: Callable[[dict[str, Any]], Exchange],
-    float_sum: Callable[[], SumOverRanks],
 ) -> Exchange:
     """Build the exchange of a run with secure aggregation or noise. Every rank must call this.
 
@@ -52,7 +52,6 @@ def make_private_exchange(
         context: The model and the ranks that the exchange serves.
         options: The keyword arguments of :class:`Exchange`, without ``transforms``.
         plain: Builds the exchange that the run would have without either, from such options.
-        float_sum: Builds the configured lossless float32 sum.
 
     Raises:
         ConfigError: If a package is missing, or no rank can add up encrypted updates.
@@ -63,13 +62,14 @@ def make_private_exchange(
     # ``exact`` is the secure sum at full precision. Updates may use one with fewer bits.
     exact = None if section.secure is None else _secure_sum(context, section.secure, bits=32)
     in_sum = _sums_integers(context.config)
-    with_transforms: dict[str, Any] = options | {"transforms": make_transforms(context, exact, in_sum=in_sum)}
+    transforms = make_private_transforms(context, exact, in_sum=in_sum)
+    with_transforms: dict[str, Any] = options | {"transforms": transforms}
     if in_sum:
         return NoisySumExchange(
             transport,
             context.ledger,
             expected=context.cohort.expected(),
-            sum_integers=_integer_sum(context, float_sum),
+            sum_integers=_integer_sum(context),
             secure=exact,
             threshold=1.0 if section.secure is None else section.secure.threshold,
             **_sum_options(context, with_transforms),
@@ -164,13 +164,13 @@ def _shared_indices(context: ExchangeContext, lengths: dict[str, int]) -> dict[s
     return {name: SharedIndices(codec, n, decay, shapes) for name, n in lengths.items() if name != STATISTICS}
 
 
-def _integer_sum(context: ExchangeContext, float_sum: Callable[[], SumOverRanks]) -> SumOverRanks:
+def _integer_sum(context: ExchangeContext) -> SumOverRanks:
     """Return the transport's allreduce, unless the configuration names a route that only carries float32."""
     config = context.config
     if config.exchange.secure is None and (
         config.comm.servers or config.dense_algorithm not in ("auto", "mpi")
     ):
-        return partial(sum_as_floats, add=float_sum(), ranks=context.transport.size)
+        return partial(sum_as_floats, add=_float_sum(context), ranks=context.transport.size)
     return DenseAllreduce(context.transport, context.ledger).allreduce
 
 
@@ -194,3 +194,26 @@ def _secure_sum(context: ExchangeContext, section: Secure, bits: int) -> SecureS
     # A lead relays all ciphertexts, so it must be the rank without the key.
     adder = adders[0] if context.config.data.local else adders[-1]
     return EncryptedSum(context.transport, context.ledger, adder=adder, scheme=section.by)
+
+
+def _float_sum(context: ExchangeContext) -> SumOverRanks:
+    """Return an in-place float32 sum over the ranks, through the servers if there are any."""
+    transport = context.transport
+    ledger = context.ledger
+    servers = context.config.comm.servers
+    if not servers:
+        return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
+    sharded = compression_addon.reduction(
+        transport,
+        feedback=False,
+        mean=False,
+        ledger=ledger,
+        collective=compression_addon.Sharded,
+        servers=servers,
+    )
+
+    def add(values: Tensor) -> None:
+        is_worker = transport.rank < transport.size - servers  # The servers are the last ranks.
+        sharded.allreduce(values, float(is_worker))
+
+    return add
