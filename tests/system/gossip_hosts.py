@@ -77,7 +77,7 @@ def main() -> None:
         session = gossip(transport, Path(sys.argv[1]) / "run", exchange=exchange, rounds=2)
         finite = all(bool(model.isfinite().all()) for model in models_of(session).values())
         if transport.rank == 0:
-            groups = session.context.schedule.groups if session.context.schedule is not None else ()
+            groups = session.federation.rounds.exchange.schedule.groups
             print(json.dumps({"groups": len(groups), "finite": finite}), flush=True)
 
 

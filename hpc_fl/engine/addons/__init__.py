@@ -1,7 +1,6 @@
-"""The only way from the engine to a feature that a run may not use, and then never imports.
+"""The parts that a run imports only if it uses them, besides :mod:`hpc_fl.engine.features`.
 
-Each ``*_addon`` module lists what the engine uses of one feature. The engine writes ``gossip_addon.NAME``,
-and only where it knows that the run has the feature. ``data_hooks`` and ``run_hooks`` declare what
-:mod:`hpc_fl.sites` provides as protocols, because that package is above the engine.
-``loader`` does the importing.
+Each ``*_addon`` module lists names that the engine uses as ``compression_addon.NAME``, and only where it
+knows that the run needs them. ``data_hooks`` and ``run_hooks`` declare what :mod:`hpc_fl.sites` provides as
+protocols, because that package is above the engine. ``loader`` does the importing.
 """

@@ -70,7 +70,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     """Build the rounds of the configured mode. Every rank must call this.
 
     Args:
-        context: The run's context on this rank, from :func:`make_context`.
+        context: The run's context on this rank, from :func:`assemble_run`.
         metrics: Evaluation metrics by name, besides those of ``evaluate.metrics``.
 
     Returns:

@@ -10,7 +10,6 @@ from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry.units import format_clock
 from hpc_fl.data.builtin.json_text import text_of
-from hpc_fl.engine.assemble import context
 from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError, TopologyError
 from hpc_fl.gossip import topology
@@ -151,7 +150,9 @@ def test_a_graph_that_cannot_fit_is_rejected(build):
 
 
 def test_a_graph_that_cannot_fit_is_rejected_before_the_executors_are_timed(monkeypatch, tmp_path):
-    monkeypatch.setattr(context, "choose_executor", lambda *_, **__: pytest.fail("the executors came first"))
+    monkeypatch.setattr(
+        "hpc_fl.engine.assemble.run.choose_executor", lambda *_, **__: pytest.fail("the executors came first")
+    )
     monkeypatch.setattr(graph, "_EDGE_BYTES", 10**15)
     settings = "data={name: synthetic, shape: [4]}", "parties=5", "exchange.topology=complete"
     with pytest.raises(HpcFlError, match="5 nodes with 20 edges would need about"):

@@ -149,11 +149,7 @@ def _imports() -> dict[str, set[str]]:
     """Return the modules that each module imports. Using an add-on's name imports that name's module."""
     paths = [*PACKAGE.rglob("*.py"), *(PACKAGE.parent / NOT_INSTALLED).rglob("*.py")]
     files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in paths}
-    modules = {
-        ".".join(name.parts): path
-        for name, path in files.items()
-        if name.stem != "__init__" and not name.stem.endswith(ADD_ON_SUFFIX)
-    }
+    modules = {".".join(name.parts): path for name, path in files.items() if name.stem != "__init__"}
     return {
         module: {
             known
@@ -169,6 +165,46 @@ def _imports() -> dict[str, set[str]]:
 def test_modules_have_no_import_cycle() -> None:
     """Also not inside functions or under TYPE_CHECKING: a file can be read after those that it imports."""
     TopologicalSorter(_imports()).prepare()  # raises CycleError, which names the circle
+
+
+@cache
+def _engine_imports() -> dict[str, set[str]]:
+    """Return the engine's modules that each of them imports, with its packages' __init__ files."""
+    paths = {
+        ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in (PACKAGE / "engine").rglob("*.py")
+    }
+    imports = {}
+    for module, path in paths.items():
+        folder = list(path.relative_to(PACKAGE.parent).parent.parts)
+        names = [name for node in ast.walk(ast.parse(path.read_text())) for name in _imported(node, folder)]
+        homes = {name if name in paths else name.rpartition(".")[0] for name in names}
+        imports[module] = homes & paths.keys() - {module}
+    return imports
+
+
+def test_the_engine_has_no_import_cycle_through_its_packages_either() -> None:
+    TopologicalSorter(_engine_imports()).prepare()
+
+
+def test_only_entry_points_import_a_feature_and_no_feature_imports_another() -> None:
+    def feature_of(module: str) -> str:
+        return module.partition("hpc_fl.engine.features.")[2].partition(".")[0]
+
+    crossings = {
+        (module.removeprefix("hpc_fl.engine."), feature_of(imported))
+        for module, names in _engine_imports().items()
+        for imported in names
+        if feature_of(imported) not in ("", feature_of(module))
+    }
+    assert crossings == {
+        ("features.choose", "gossip"),
+        ("features.choose", "privacy"),
+        ("session.entry", "elastic"),
+        ("session.session", "choose"),
+        ("session.context", "choose"),
+        ("advice.memory", "choose"),
+    }
 
 
 def against_set_up_order(package: Path) -> list[str]:
@@ -210,7 +246,6 @@ def test_no_step_of_the_set_up_reaches_a_later_one_through_other_modules(step: s
     [
         ("plan/delay.py", "from hpc_fl.engine.assemble import RunContext"),
         ("plan/delay.py", "from hpc_fl.engine import advice"),
-        ("plan/delay.py", "vertical_addon.make_vertical()"),
         ("assemble/models/memory.py", "def f():\n    from ...advice.residuals import residual_advice"),
     ],
 )

@@ -12,9 +12,10 @@ from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data import from_torch
 from hpc_fl.data.builtin.text import text
 from hpc_fl.engine.advice.notices import run_notices
+from hpc_fl.engine.assemble.run import Given, Settled, assemble_run
+from hpc_fl.engine.features.choose import choose_features
 from hpc_fl.engine.parties.parties import natural_names
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
-from hpc_fl.engine.session.context import make_context
 from hpc_fl.gossip.topology import Graph
 
 PATH = Graph.undirected(4, [(0, 1), (1, 2), (2, 3)])
@@ -54,13 +55,16 @@ def test_sites_are_wired_and_placed_by_name_unless_a_stored_run_began_otherwise(
     data = [SOURCES[source](rank) for rank in range(2)]
 
     def build(world):
-        context = make_context(config, world, Spans(), dataset=data[world.rank], before=before)
+        given = Given(dataset=data[world.rank])
+        context, _ = assemble_run(
+            config, world, Spans(), choose_features(config), given, Settled(before=before)
+        )
         context.parties.close()
         return context, " ".join(run_notices(context))
 
     for context, notices in run_ranks(2, build):
         in_order = Graph.undirected(4, [(0, 2), (2, 1), (1, 3)])
-        assert context.schedule.matrix(0).graph() == (in_order if is_stored else PATH)
+        assert context.features[0].schedule.matrix(0).graph() == (in_order if is_stored else PATH)
         assert ("matched to the parties by name" in notices) != is_stored
         assert list(context.parties.placement[0]) == ([0, 2] if is_stored and source != "local" else [0, 1])
 
