@@ -34,7 +34,7 @@ VARIABLE = "HPC_FL_FORK_SERVER"
 """The environment variable with the server's address, which startup/sitecustomize.py reads."""
 PRELOADED = (
     "torch", "torch._dynamo", "torch.distributed.run", "sklearn.datasets", "sklearn.model_selection",
-    "dp_accounting", "hpc_fl.cli.app", "hpc_fl.engine.session", "hpc_fl.ddp", "hpc_fl.horovod",
+    "dp_accounting", "hpc_fl.cli.app", "hpc_fl.engine.session.entry", "hpc_fl.ddp", "hpc_fl.horovod",
     "torch.distributed.fsdp", "torch.distributed.checkpoint", "matplotlib.figure",
     "transformers.models.llama.modeling_llama", "peft",
 )  # fmt: skip

@@ -249,9 +249,9 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
 def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip | None:
     """Return the cost model of the configured topology, or None without one."""
     topology = config.exchange.topology
-    strategy = make_decentralised(config)
     if topology is None:
         return None
+    strategy = make_decentralised(config)
     if topology.name == "hierarchical" or strategy.pairwise:
         raise ConfigError(
             f"exchange.topology: got {topology.name!r} with strategy: {config.strategy.name}, of which no "

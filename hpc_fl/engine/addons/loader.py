@@ -10,7 +10,7 @@ from typing import Any, Final
 from hpc_fl.core.lazy import lazy_homes
 
 IMPORTING: Final = RLock()
-"""Hold this lock to import in a function. Ranks that are threads can otherwise deadlock on a package."""
+"""Hold this lock to import an optional part. Ranks that are threads can otherwise deadlock on a package."""
 
 
 def load_built_in(name: str) -> Any:

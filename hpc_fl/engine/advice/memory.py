@@ -349,7 +349,7 @@ def _import_as_a_run(config: Config) -> None:
     """Import what rank 0 loads for its rounds and its records, and planning does not need."""
     telemetry = config.telemetry
     settings = {
-        "hpc_fl.engine.session": True,
+        "hpc_fl.engine.session.entry": True,
         "hpc_fl.engine.report.html": telemetry.report,
         "tensorboard.summary.writer.event_file_writer": telemetry.tensorboard,
         "mlflow": telemetry.mlflow,

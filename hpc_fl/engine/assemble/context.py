@@ -19,10 +19,9 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.models.splits.interface import Stages
 from hpc_fl.engine.assemble.placed_model import PlacedModel
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.algorithm import Algorithm
-from hpc_fl.engine.plan.components import Placement
 from hpc_fl.engine.plan.data.moving import TrainingPlacement
 from hpc_fl.engine.plan.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.plan.models.footprint import RunBuffers
@@ -251,13 +250,13 @@ class SetUpHooks:
     def place_parties(
         self,
         config: Config,
-        placement: Placement,
+        placement: PartyPlacement,
         loads: Int64Array,
         names: Sequence[str],
         transport: Transport,
         *,
         resumed: bool,
-    ) -> Placement:
+    ) -> PartyPlacement:
         """Return each rank's parties, given a balanced ``placement`` and each party's work in a round."""
         return placement
 

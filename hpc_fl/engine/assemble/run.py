@@ -48,10 +48,10 @@ from hpc_fl.engine.assemble.training.work import (
     require_usable_groups,
     steps_per_party,
 )
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.parties.parties import Parties
 from hpc_fl.engine.plan.cohort import make_cohort
-from hpc_fl.engine.plan.components import Components, Placement, has_parameter, make_components
+from hpc_fl.engine.plan.components import Components, has_parameter, make_components
 from hpc_fl.engine.plan.data.classes import with_classes
 from hpc_fl.engine.plan.data.data_privacy import VERTICAL_NO_BOUND, require_guarantee
 from hpc_fl.engine.plan.data.moving import place_training
@@ -128,7 +128,7 @@ class Settled:
     """
 
     before: ResumeInfo = NEW_RUN
-    placement: Placement | None = None
+    placement: PartyPlacement | None = None
     kept: KeptModule | None = None
     on_built: Callable[[BuiltModule], None] = lambda _: None
     open_data: Callable[[Callable[[], _Opened]], _Opened] = lambda read: read()
@@ -161,7 +161,7 @@ def assemble_run(
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
     own_model = given.model is not None or isinstance(asked.model, Custom)
-    read = _RunData(asked, data_reader(asked, given.dataset, before), settled, own_model)
+    read = _RunData(asked, data_reader(asked, given.dataset, before), settled.open_data, before, own_model)
     given = _with_named_functions(asked, given)
 
     # 2. Open the data, and divide them among the parties.
@@ -291,19 +291,20 @@ class _RunData:
 
     config: Config
     reader: Callable[[int], _Opened]
-    settled: Settled
+    open_data: Callable[[Callable[[], _Opened]], _Opened]
+    before: ResumeInfo
     own_model: bool
     exact_targets: torch.dtype | None = None
 
     def __call__(self, round_: int) -> _Opened:
-        return self.in_precision(self.settled.open_data(partial(self._read, round_)))
+        return self.in_precision(self.open_data(partial(self._read, round_)))
 
     def in_precision(self, opened: _Opened) -> _Opened:
         return opened if self.exact_targets is None else with_float64(opened, self.exact_targets)
 
     def _read(self, round_: int) -> _Opened:
         opened = self.reader(round_)
-        if self.settled.before.earlier_windows and isinstance(opened, data.Dataset) and opened.as_in_format_8:
+        if self.before.earlier_windows and isinstance(opened, data.Dataset) and opened.as_in_format_8:
             opened = opened.as_in_format_8()  # These are the samples that the run began with.
         return with_classes(self.config, opened, own_model=self.own_model)
 

@@ -21,6 +21,7 @@ from hpc_fl.core.signatures import signature
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.addons.loader import load_built_in
+from hpc_fl.engine.callbacks.base import PartyPlacement
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.strategies import Decentralised, DiLoCo, Strategy
 from hpc_fl.strategies.delay import momentum_of
@@ -30,23 +31,19 @@ _RUN_ARGUMENTS: Final = ("round_", "columns", "run_config")
 """What a user's function may ask for: the finished rounds, each party's columns, and the configuration."""
 
 
-Placement = tuple[Sequence[int], ...]
-"""Each rank's party ids."""
-
-
 class PlacesParties(Protocol):
     """The hook of a feature that is needed while the data are divided."""
 
     def place_parties(
         self,
         config: Config,
-        placement: Placement,
+        placement: PartyPlacement,
         loads: Int64Array,
         names: Sequence[str],
         transport: Transport,
         *,
         resumed: bool,
-    ) -> Placement: ...
+    ) -> PartyPlacement: ...
 
 
 @dataclass(frozen=True)

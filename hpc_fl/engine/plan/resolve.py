@@ -8,7 +8,8 @@ calls a configuration ``asked`` up to step 3, and ``config`` from step 4 on. ``R
 3. The partition of data that come by site, once the data are open.
 4. The number of parties and the codec ``auto``, once the module is built. The algorithm is planned next.
 5. The kind of a model's split, once the model is placed.
-6. The parties' speeds, the noise of DP-SGD and the executor, once the local work is known.
+6. The noise of DP-SGD, once the local work is known.
+7. The parties' speeds and the executor.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def with_multiplier(config: Config, multiplier: float) -> Config:
 
 
 def with_training(config: Config, speeds: tuple[float, ...] | None, executor: ExecutorChoice) -> Config:
-    """Step 6: set the parties' speeds, and the executor with its threads."""
+    """Step 7: set the parties' speeds, and the executor with its threads."""
     values = {
         "training.speeds": speeds,
         "training.executor": executor.name,

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from hpc_fl.checkpoint import CheckpointStore, Snapshot, layout
 from hpc_fl.checkpoint.migrations import COMMIT_FORMATS
@@ -72,6 +72,9 @@ class Handover:
         # A data function may read the model's settings, such as the name of its tokenizer.
         settings = attrgetter("data", "seed", "model", "evaluate.holdout")
         return settings(asked) == settings(agreed) and split_rule(asked) == split_rule(agreed)
+
+
+FIXED_RANKS: Final = Handover()
 
 
 class Recovery:

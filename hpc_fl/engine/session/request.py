@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from torch import nn
 
@@ -20,6 +19,8 @@ from hpc_fl.config import Config
 from hpc_fl.config.compatibility.transport import require_torch_support
 from hpc_fl.data import DataLike
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
+from hpc_fl.engine.session.feature import Feature
+from hpc_fl.engine.session.recovery import FIXED_RANKS, Handover
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.successive import RUNS
@@ -58,7 +59,8 @@ class Request:
         resume: bool,
         placement: PartyPlacement | None,
         held: ExitStack,
-        **of_worker: Any,
+        handover: Handover = FIXED_RANKS,
+        features: Iterable[Feature] = (),
     ) -> Session:
         """Build a session of the run. Every rank must call this. See :class:`Session` for the arguments."""
         session = Session(
@@ -78,7 +80,8 @@ class Request:
             loss=self.loss,
             server=self.server,
             frozen=self.frozen,
-            **of_worker,
+            handover=handover,
+            features=features,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)
         return session

@@ -10,7 +10,6 @@ from functools import partial
 from itertools import chain
 from math import ceil
 from pathlib import Path
-from typing import Final
 
 import torch
 from torch import nn
@@ -86,7 +85,7 @@ from hpc_fl.engine.session.files import (
     write_trace,
 )
 from hpc_fl.engine.session.folder_checks import require_no_loss
-from hpc_fl.engine.session.recovery import Handover, Recovery
+from hpc_fl.engine.session.recovery import FIXED_RANKS, Handover, Recovery
 from hpc_fl.engine.session.result import Result, ResultWithoutModel
 from hpc_fl.engine.session.storage import open_storage, size_change_warnings
 from hpc_fl.engine.session.student import Student
@@ -101,8 +100,6 @@ from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 from hpc_fl.training.objectives.losses import LossFunction
 from hpc_fl.training.server_function import ServerFunction
-
-_FIXED_RANKS: Final = Handover()
 
 
 class Session:
@@ -128,7 +125,7 @@ class Session:
         held: ExitStack | None = None,
         placement: PartyPlacement | None = None,
         rules: object = None,
-        handover: Handover = _FIXED_RANKS,
+        handover: Handover = FIXED_RANKS,
         features: Iterable[Feature] = (),
         callbacks: Iterable[Callback] = (),
         local: LocalFunction | None = None,

@@ -19,9 +19,8 @@ from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.placed_model import PlacedModel
 from hpc_fl.engine.assemble.rounds import common_arguments, trying_evaluator
-from hpc_fl.engine.assemble.training.evaluation import (
-    make_evaluator,
-)
+from hpc_fl.engine.assemble.training.evaluation import make_evaluator
+from hpc_fl.engine.callbacks.base import PartyPlacement
 from hpc_fl.engine.features.gossip.choice import (
     choose_gossip,
     make_decentralised,
@@ -35,7 +34,6 @@ from hpc_fl.engine.features.gossip.mixers import make_gossip_exchange
 from hpc_fl.engine.features.gossip.mixing_watch import MixingWatch
 from hpc_fl.engine.features.gossip.rounds import GossipRounds
 from hpc_fl.engine.features.gossip.topology import graph_edges, make_schedule
-from hpc_fl.engine.plan.components import Placement
 from hpc_fl.engine.plan.models.footprint import RunBuffers
 from hpc_fl.engine.plan.resolve import with_parties
 from hpc_fl.engine.rundir import RunDir
@@ -74,13 +72,13 @@ class Gossip(Feature):
     def place_parties(
         self,
         config: Config,
-        placement: Placement,
+        placement: PartyPlacement,
         loads: Int64Array,
         names: Sequence[str],
         transport: Transport,
         *,
         resumed: bool,
-    ) -> Placement:
+    ) -> PartyPlacement:
         """Keep neighbours on one rank, or else on one machine."""
         assert config.exchange.topology is not None
         # The groups of a hierarchical topology follow from the placement.

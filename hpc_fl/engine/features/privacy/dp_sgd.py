@@ -18,10 +18,7 @@ from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.plan.cohort import arrivals_per_round
 from hpc_fl.errors import ConfigError
-from hpc_fl.privacy.account import (
-    decode_calls,
-    encode_calls,
-)
+from hpc_fl.privacy.account import decode_calls, encode_calls
 from hpc_fl.privacy.accounting import calibrate, epsilon_of
 from hpc_fl.privacy.dp_sgd import DpSgd
 from hpc_fl.privacy.packages import require_packages

@@ -103,9 +103,11 @@ class Privacy(Feature):
         return PrivateExecutor(model, context.store, work, buffers, settings, context.record, guard)
 
     def make_opened_sums(self, context: RunContext) -> OpenedSums | None:
-        if context.config.exchange.secure is not None and context.config.data.local:
-            self._opened = make_opened_sums(context)
-        return self._opened
+        if context.config.exchange.secure is None or not context.config.data.local:
+            return None
+        opened = make_opened_sums(context)
+        self._opened = self._opened or opened  # The rounds get the first. A student gets its own.
+        return opened
 
     def make_exchange(
         self, context: ExchangeContext, options: dict[str, Any], plain: Callable[[dict[str, Any]], Exchange]

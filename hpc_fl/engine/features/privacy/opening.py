@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
+from hpc_fl.checkpoint import Snapshot
 from hpc_fl.checkpoint.agreement import on_root
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT
@@ -18,16 +18,9 @@ from hpc_fl.engine.plan.data.resume_info import ResumeInfo
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.feature import SessionStart
 from hpc_fl.errors import CheckpointError
-from hpc_fl.privacy.account import (
-    Account,
-    scale_calls,
-    without_sampling,
-)
+from hpc_fl.privacy.account import Account, scale_calls, without_sampling
 from hpc_fl.privacy.model_guard import EARLIER_EPSILONS
 from hpc_fl.privacy.record import Calls
-
-if TYPE_CHECKING:
-    from hpc_fl.checkpoint import Snapshot
 
 
 def accepts_no_guarantee(config: Config, before: ResumeInfo) -> bool:
