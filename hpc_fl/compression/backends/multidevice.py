@@ -6,6 +6,9 @@ devices. All other arguments are NumPy arrays: a device receives or produces onl
 A *span* is the part of a buffer on one device. A *run* is a range of whole blocks that one kernel call
 processes on one device. ``run.blocks(size, width)`` is its range in an array with ``width`` entries for every
 ``size`` elements, so ``run.blocks(8)`` selects its bytes of sign bits.
+
+The arguments have the names of :class:`Backend`, which has the formulas: ``g`` is an update, ``e`` its
+error-feedback residual, and ``c`` the next residual.
 """
 
 from collections.abc import Callable, Iterator
@@ -67,13 +70,13 @@ class MultiDeviceBackend(Backend):
         check_streams()  # A part of a split buffer may have gone to its GPU's own backend.
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
-        arguments = list(SIGNATURES[name].check(_take, given, named))
+        arguments = list(SIGNATURES[name].check(_as_kernel_array, given, named))
         is_split = any(isinstance(argument, TensorArray) for argument in arguments)
         kernels = self._by_span if is_split else self._backend_on(_HOST)
         return getattr(kernels, name)(*arguments)
 
 
-def _take(x: Any) -> Array | None:
+def _as_kernel_array(x: Any) -> Array | None:
     return x if isinstance(x, TensorArray) else host_array(x)
 
 
@@ -81,19 +84,19 @@ class _SpanKernels:
     """The kernels that have buffer-sized arguments. :class:`Backend` defines what each one computes."""
 
     def __init__(self, backend_on: BackendOn) -> None:
-        self._on = backend_on
+        self._backend_on = backend_on
 
     @contextmanager
     def _outputs(self) -> Iterator[Output]:
         """Collect device outputs. They are checked and downloaded at the end, so devices work in parallel."""
-        pairs: list[tuple[Array, Array]] = []
+        downloads: list[tuple[Array, Array]] = []
         backends: set[Backend] = set()
 
         def output(run: Run, host: Array) -> Array:
-            backend = self._on(run.device)
+            backend = self._backend_on(run.device)
             backends.add(backend)
             on_device = backend.empty(host.size, host.dtype.name)
-            pairs.append((host, on_device))
+            downloads.append((host, on_device))
             return on_device
 
         try:
@@ -102,7 +105,7 @@ class _SpanKernels:
             # If a CPU span has raised, an error noted by a GPU must not be left for the next call.
             for backend in backends:
                 backend.check()
-        for (host, _), result in zip(pairs, download([array for _, array in pairs]), strict=True):
+        for (host, _), result in zip(downloads, download([array for _, array in downloads]), strict=True):
             host[:] = result
 
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, _hint: Array) -> float:
@@ -113,10 +116,10 @@ class _SpanKernels:
             c.tensor.copy_(g.tensor)
         else:
             torch.add(g.tensor, e.tensor, out=c.tensor)
-        least = self._select(c, None, indices, values)
+        smallest_selected = self._select(c, None, indices, values)
         # Subtracting the selected values leaves zeros in their places.
         self.scatter_add(indices, values, -1.0, c)
-        return least
+        return smallest_selected
 
     def _select(self, g: Array, e: Array, indices: Array, values: Array) -> float:
         """Find the exact global top-k among candidates that each span selects on its own device.
@@ -130,20 +133,20 @@ class _SpanKernels:
         quotas = {run: 2 * k * len(run) // g.size + _SPARE_CANDIDATES for run in runs}
         candidates: dict[Run, _Candidates] = {}
         winners = np.empty(k, np.int32)
-        least = float("inf")
+        smallest_selected = float("inf")
         while quotas:
             with self._outputs() as output:
                 for run, quota in quotas.items():
                     count = min(quota, k, len(run))
                     candidates[run] = _Candidates(np.empty(count, np.int32), np.empty(count, np.float32))
                     run_indices, run_values = (output(run, array) for array in candidates[run])
-                    self._on(run.device).add_topk(
+                    self._backend_on(run.device).add_topk(
                         run.read(g), run.read(e), None, run_indices, run_values, 0.0
                     )
 
             # The pool is in index order, so ties still go to the lower index.
             pool = np.concatenate([candidates[run].values for run in runs])
-            least = self._on(_HOST).add_topk(pool, None, None, winners, values, 0.0)
+            smallest_selected = self._backend_on(_HOST).add_topk(pool, None, None, winners, values, 0.0)
             indices[:] = np.concatenate([candidates[run].indices + run.start for run in runs])[winners]
 
             # A run is asked again if all its candidates have won, and it has more to offer.
@@ -153,12 +156,12 @@ class _SpanKernels:
                 for run, count in zip(runs, wins_per_run, strict=True)
                 if count == len(candidates[run].indices) < min(k, len(run))
             }
-        return least
+        return smallest_selected
 
     def add_threshold(self, g: Array, e: Array, c: Array, tau: float, indices: Array, values: Array) -> int:
         count = 0
         for run in runs_of(g):
-            backend = self._on(run.device)
+            backend = self._backend_on(run.device)
             run_indices = backend.empty(len(run), "int32")
             run_values = backend.empty(len(run), "float32")
             with run.write(c) as target:
@@ -175,7 +178,7 @@ class _SpanKernels:
             raise Refusal.SPARSE_VALUE()
         for part, entries, local_indices in split_indices(out.tensor, indices):
             part_indices, part_values = upload([local_indices, values[entries]], part)
-            self._on(part.device).scatter_add(part_indices, part_values, weight, part)
+            self._backend_on(part.device).scatter_add(part_indices, part_values, weight, part)
 
     def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
         check_bounds(starts, indices.size)
@@ -198,7 +201,7 @@ class _SpanKernels:
                 old_scales = None if e_scales is None else upload([e_scales[segments]], run.device)[0]
                 outputs = output(run, bits[run.blocks(8)]), output(run, means)
 
-                backend = self._on(run.device)
+                backend = self._backend_on(run.device)
                 encode = partial(backend.add_sign, run.read(g))
                 if rows is not None:  # add_sign passes None, because it has no payloads to add.
                     parts = [rows[:, run.blocks(8)].ravel(), steps[:, segments].ravel()]
@@ -217,14 +220,14 @@ class _SpanKernels:
         for run, segments, local_bounds in _segmented_runs(c, bounds, block=1):
             run_bounds, run_scales = upload([local_bounds, scales[segments]], run.device)
             with run.write(out) as target:
-                self._on(run.device).sign_residual(run.read(c), run_bounds, run_scales, target)
+                self._backend_on(run.device).sign_residual(run.read(c), run_bounds, run_scales, target)
 
     def add_signs(self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array) -> None:
         for run, segments, local_bounds in _segmented_runs(out, bounds, block=8):
             parts = [bits[run.blocks(8)], local_bounds, scales[segments]]
             run_bits, run_bounds, run_scales = upload(parts, run.device)
             with run.write(out) as target:
-                self._on(run.device).add_signs(run_bits, run_bounds, run_scales, weight, target)
+                self._backend_on(run.device).add_signs(run_bits, run_bounds, run_scales, weight, target)
 
     def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
         check_bounds(bounds, out.size)
@@ -237,9 +240,11 @@ class _SpanKernels:
         with self._outputs() as output:
             for run in runs_of(g, block):
                 outputs = output(run, codes[run.blocks(8, width)]), output(run, scales[run.blocks(block)])
-                options = width, block, _advanced(key, run.start)
+                options = width, block, _key_at_offset(key, run.start)
                 with run.write(c) as target:
-                    self._on(run.device).add_quantize(run.read(g), run.read(e), target, *options, *outputs)
+                    self._backend_on(run.device).add_quantize(
+                        run.read(g), run.read(e), target, *options, *outputs
+                    )
 
     def add_dequantized(
         self, codes: Array, scales: Array, width: int, block: int, weight: float, out: Array
@@ -248,7 +253,9 @@ class _SpanKernels:
             parts = [codes[run.blocks(8, width)], scales[run.blocks(block)]]
             run_codes, run_scales = upload(parts, run.device)
             with run.write(out) as target:
-                self._on(run.device).add_dequantized(run_codes, run_scales, width, block, weight, target)
+                self._backend_on(run.device).add_dequantized(
+                    run_codes, run_scales, width, block, weight, target
+                )
 
     def add_rounded(
         self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, *form: int
@@ -258,7 +265,7 @@ class _SpanKernels:
                 outputs = output(run, codes[code_range]), output(run, scales[scale_range])
                 with run.write(residual) as target:
                     inputs = run.read(g), run.read(e)
-                    self._on(run.device).add_rounded(*inputs, target, width, *outputs, *form)
+                    self._backend_on(run.device).add_rounded(*inputs, target, width, *outputs, *form)
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
         factor, base, weight, out, key = rest
@@ -269,7 +276,7 @@ class _SpanKernels:
             parts = [np.ascontiguousarray(part) for part in (rows[:, code_range], scales[:, scale_range])]
             arguments = *upload([*parts, shares], run.device), width, factor, run.read(base), weight
             with run.write(out) as target:
-                self._on(run.device).sum_rounded(*cast(Any, [*arguments, target, key]))
+                self._backend_on(run.device).sum_rounded(*cast(Any, [*arguments, target, key]))
 
     def encode_difference(
         self, x: Array, public: Array, residual: Array, bits: Array, *by_block: Array
@@ -278,30 +285,54 @@ class _SpanKernels:
             for run in runs_of(x, SIGN_BLOCK):
                 sums = (output(run, array[run.blocks(SIGN_BLOCK)]) for array in by_block)
                 inputs = map(run.read, (x, public, residual))
-                self._on(run.device).encode_difference(*[*inputs, output(run, bits[run.blocks(8)]), *sums])
+                self._backend_on(run.device).encode_difference(
+                    *[*inputs, output(run, bits[run.blocks(8)]), *sums]
+                )
 
-    def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
-        coefficients = rest[:4]  # step, gain, in_model, kept
-        buffers = rest[4:]  # x, public, pull, trend, residual
+    def mix_lookahead(
+        self,
+        rows: Array,
+        scales: Array,
+        sources: Array,
+        weights: Array,
+        step: float,
+        gain: float,
+        in_model: float,
+        kept: float,
+        *buffers: Array,
+    ) -> None:
+        coefficients = step, gain, in_model, kept
         for run in runs_of(buffers[0], SIGN_BLOCK):
             # Only the rows of the sources are uploaded, so these are numbered 0, 1, ... on the device.
             source_parts = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
             payloads = upload([*source_parts, np.arange(len(sources), dtype=np.int32), weights], run.device)
             with ExitStack() as written:
                 targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
-                self._on(run.device).mix_lookahead(*cast(Any, [*payloads, *coefficients, *targets]))
+                self._backend_on(run.device).mix_lookahead(*cast(Any, [*payloads, *coefficients, *targets]))
 
     def store_difference(self, x: Array, public: Array, residual: Array, squares: Array) -> None:
         with self._outputs() as output:
             for run in runs_of(x, SIGN_BLOCK):
                 sums = output(run, squares[run.blocks(SIGN_BLOCK)])
                 with run.write(residual) as target:
-                    self._on(run.device).store_difference(run.read(x), run.read(public), target, sums)
+                    self._backend_on(run.device).store_difference(run.read(x), run.read(public), target, sums)
 
-    def mix_sparse(self, indices: Array, values: Array, starts: Array, stops: Array, *rest: Any) -> None:
-        weights, flips = rest[:2]
-        coefficients = rest[2:7]  # weight, step, gain, in_model, kept
-        buffers = rest[7:]  # x, public, pull, trend, residual
+    def mix_sparse(
+        self,
+        indices: Array,
+        values: Array,
+        starts: Array,
+        stops: Array,
+        weights: Array,
+        flips: Array,
+        weight: float,
+        step: float,
+        gain: float,
+        in_model: float,
+        kept: float,
+        *buffers: Array,
+    ) -> None:
+        coefficients = weight, step, gain, in_model, kept
         for run in runs_of(buffers[0], ROTATED_BLOCK):
             # Cut each sparse term down to its entries inside this run.
             bounds = np.array([run.start, run.stop], np.int32)
@@ -318,37 +349,63 @@ class _SpanKernels:
             run_flips = None if flips is None else upload([flips], run.device)[0]
             with ExitStack() as written:
                 targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
-                self._on(run.device).mix_sparse(*cast(Any, [*payloads, run_flips, *coefficients, *targets]))
+                self._backend_on(run.device).mix_sparse(
+                    *cast(Any, [*payloads, run_flips, *coefficients, *targets])
+                )
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         for run in runs_of(x, ROTATED_BLOCK):
             with run.write(out) as target:
-                self._on(run.device).rotate_blocks(
+                self._backend_on(run.device).rotate_blocks(
                     run.read(x), upload([flips], run.device)[0], inverse, target
                 )
 
     def block_exponents(self, x: Array, exponents: Array) -> None:
         with self._outputs() as output:
             for run in runs_of(x, BLOCK):
-                self._on(run.device).block_exponents(run.read(x), output(run, exponents[run.blocks(BLOCK)]))
+                self._backend_on(run.device).block_exponents(
+                    run.read(x), output(run, exponents[run.blocks(BLOCK)])
+                )
 
-    def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
-        *form, words = rest  # form is largest, key, shift.
+    def encode_fixed(
+        self,
+        x: Array,
+        first: int,
+        exponents: Array,
+        scales: Array,
+        largest: int,
+        key: int,
+        shift: int,
+        words: Array,
+    ) -> None:
+        form = largest, key, shift
         for run in runs_of(x):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
             *scaling, run_words = upload([exponents[blocks], scales, part], run.device)
-            self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*scaling, *form, run_words])
+            self._backend_on(run.device).encode_fixed(
+                run.read(x), first + run.start, *[*scaling, *form, run_words]
+            )
             part[:] = download([run_words])[0]
 
-    def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
-        *form, out = rest  # form is offset, shift, width.
+    def decode_fixed(
+        self,
+        words: Array,
+        first: int,
+        exponents: Array,
+        scales: Array,
+        offset: int,
+        shift: int,
+        width: int,
+        out: Array,
+    ) -> None:
+        form = offset, shift, width
         for run in runs_of(out):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
             *scaling, run_words = upload([exponents[blocks], scales, part], run.device)
             with run.write(out) as target:
-                self._on(run.device).decode_fixed(
+                self._backend_on(run.device).decode_fixed(
                     run_words, first + run.start, *cast(Any, [*scaling, *form, target])
                 )
 
@@ -360,7 +417,9 @@ class _SpanKernels:
         finite = 1
         for run in runs_of(x):
             with run.write(out) as target:
-                finite &= self._on(run.device).scale_add(run.read(x), weight, run.read(y), target, streams)
+                finite &= self._backend_on(run.device).scale_add(
+                    run.read(x), weight, run.read(y), target, streams
+                )
         return finite
 
     def to_halves(self, x: Array, weight: float, y: Array, bf16: int, out: Array, rounded: Array) -> None:
@@ -369,13 +428,13 @@ class _SpanKernels:
                 term = None if y is None else upload([y[run.blocks(1)]], run.device)[0]
                 halves = output(run, out[run.blocks(1)])
                 with run.write(rounded) as target:
-                    self._on(run.device).to_halves(run.read(x), weight, term, bf16, halves, target)
+                    self._backend_on(run.device).to_halves(run.read(x), weight, term, bf16, halves, target)
 
     def from_halves(self, x: Array, bf16: int, out: Array, streams: int) -> None:
         for run in runs_of(out):
             (halves,) = upload([x[run.blocks(1)]], run.device)
             with run.write(out) as target:
-                self._on(run.device).from_halves(halves, bf16, target, streams)
+                self._backend_on(run.device).from_halves(halves, bf16, target, streams)
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array
@@ -395,7 +454,7 @@ class _SpanKernels:
                     output(run, steps[first_step:stop_step]),
                 )
                 with run.write(c) as target:
-                    self._on(run.device).add_chunks(run.read(g), run.read(e), target, *form, *outputs)
+                    self._backend_on(run.device).add_chunks(run.read(g), run.read(e), target, *form, *outputs)
 
 
 def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, Array]:
@@ -419,7 +478,7 @@ def _rounded_runs(array: TensorArray, width: int) -> Iterator[tuple[Run, slice, 
         yield run, run.blocks(block, block // 8 * width), run.blocks(block)
 
 
-def _advanced(key: int, start: int) -> int:
+def _key_at_offset(key: int, start: int) -> int:
     """Return the key whose random stream is that of ``key`` from the even position ``start`` on.
 
     :func:`.bits.uniform` adds the index of a pair of elements to the key's lower 32 bits.

@@ -21,7 +21,11 @@ def describe_run(context: RunContext) -> dict[str, str]:
     config = context.config
     choice = context.executor_choice
     return {
-        **{topic: text for feature in context.features for topic, text in feature.facts(context).items()},
+        **{
+            topic: text
+            for feature in context.features
+            for topic, text in feature.header_lines(context).items()
+        },
         "data": str(context.parties),
         "partition": _describe_partition(context),
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,

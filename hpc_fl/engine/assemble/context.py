@@ -78,7 +78,7 @@ class ExecutorContext:
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
         for feature in self.features:
-            feature.forecast(self, work)
+            feature.declare_round_cost(self, work)
 
 
 @dataclass(frozen=True)
@@ -188,7 +188,7 @@ class RunContext:
     @property
     def accountant(self) -> Callback | None:
         """The privacy accountant of a run with noise, once its session has opened it."""
-        return first_answer(feature.accountant for feature in self.features)
+        return first_not_none(feature.accountant for feature in self.features)
 
     @property
     def present_parties(self) -> list[int]:
@@ -197,7 +197,7 @@ class RunContext:
 
     def make_opened_sums(self) -> OpenedSums:
         """Return the rules for opening a secure sum. A run without one gets rules that allow everything."""
-        return first_answer(feature.make_opened_sums(self) for feature in self.features) or OpenedSums()
+        return first_not_none(feature.make_opened_sums(self) for feature in self.features) or OpenedSums()
 
 
 @dataclass(frozen=True)
@@ -233,7 +233,7 @@ class Watch(Protocol):
 
 
 class SetUpHooks:
-    """What a feature adds to the set-up of a run. Every rank calls these hooks, in this order.
+    """What a feature adds to the set-up of a run. Every rank makes the same calls of these hooks.
 
     The defaults add nothing. A hook that returns None leaves the work to another feature, or to the core.
 
@@ -264,7 +264,7 @@ class SetUpHooks:
         """Return the model-sized buffers of a rank that has this feature."""
         return buffers
 
-    def prepare(
+    def after_model_placed(
         self, placed: PlacedModel, world: Transport, transport: Transport, record: PrivacyRecord
     ) -> None:
         """Build what needs the parties and the model. This precedes the timing of the executors."""
@@ -273,13 +273,13 @@ class SetUpHooks:
         """Return a context manager around passes of the model whose effects are undone."""
         return nullcontext()
 
-    def calibrate(
+    def calibrate_noise(
         self, config: Config, work: LocalWork, sizes: Int64Array, cohort: Cohort, transport: Transport
     ) -> Config:
-        """Return the configuration with the settings that depend on the local work."""
+        """Return the configuration with the noise that suits the local work."""
         return config
 
-    def forecast(self, context: ExecutorContext, work: LocalWork) -> None:
+    def declare_round_cost(self, context: ExecutorContext, work: LocalWork) -> None:
         """Declare what one round of ``work`` costs."""
 
     def make_executor(
@@ -317,12 +317,12 @@ class SetUpHooks:
         """Yield a sentence for each consequence of the settings that the user may not expect."""
         return ()
 
-    def facts(self, context: RunContext) -> Mapping[str, str]:
+    def header_lines(self, context: RunContext) -> Mapping[str, str]:
         """Return the first lines of the run's header, by topic."""
         return {}
 
 
-def first_answer[Answer](answers: Iterable[Answer | None]) -> Answer | None:
+def first_not_none[Answer](answers: Iterable[Answer | None]) -> Answer | None:
     """Return the first result of a hook that is not None."""
     return next((answer for answer in answers if answer is not None), None)
 

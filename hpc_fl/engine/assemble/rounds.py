@@ -19,7 +19,7 @@ from hpc_fl.core.rng import key
 from hpc_fl.engine.addons import compression_addon
 from hpc_fl.engine.addons.loader import IMPORTING
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
-from hpc_fl.engine.assemble.context import ExchangeContext, RunContext, as_trial, first_answer
+from hpc_fl.engine.assemble.context import ExchangeContext, RunContext, as_trial, first_not_none
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
@@ -156,7 +156,7 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
         with IMPORTING:
             from hpc_fl.engine.assemble.vertical import make_vertical
         return make_vertical(context, common_arguments(context, measured))
-    if rounds := first_answer(feature.make_rounds(context, measured) for feature in context.features):
+    if rounds := first_not_none(feature.make_rounds(context, measured) for feature in context.features):
         return rounds
     strategy = make_strategy(context.config)  # A new instance, on which the set-up has left no state.
     if context.algorithm.streams:
@@ -165,7 +165,7 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
 
 
 @contextmanager
-def trying_evaluator(context: RunContext) -> Iterator[None]:
+def evaluator_trial(context: RunContext) -> Iterator[None]:
     """Surround the building of an evaluator, which scores the initial model and tries its metrics."""
     work = context.work
     numpy_seed = seeded_numpy(key(work.seed, Stream.EVALUATION), enabled=work.seeds_numpy)
@@ -236,7 +236,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     measure = Measure(
         model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, batch_size
     )
-    with trying_evaluator(context):
+    with evaluator_trial(context):
         evaluator = make_global_evaluator(context, strategy, metrics)
     return GlobalModelRounds(
         samples=parties.sizes,
@@ -318,7 +318,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     ]
     local = context.config.exchange.error_feedback.local
     strategy = with_round(strategy, Round(lookahead=fragments[0].exchange.lookahead))
-    with trying_evaluator(context):
+    with evaluator_trial(context):
         evaluator = make_evaluator(Evaluator, context, metrics)
     return StreamingRounds(
         transport=context.transport,

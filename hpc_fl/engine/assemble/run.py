@@ -32,7 +32,7 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import find_blurred, with_float64
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.context import ExecutorContext, RunContext, SetUpHooks, as_trial, first_answer
+from hpc_fl.engine.assemble.context import ExecutorContext, RunContext, SetUpHooks, as_trial, first_not_none
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.reading import read_data
@@ -88,7 +88,7 @@ _Opened = data.Dataset | data.LocalData
 
 
 @dataclass(frozen=True, kw_only=True)
-class Given:
+class UserInputs:
     """What the user has passed to this rank, besides the configuration that all ranks have agreed on.
 
     Attributes:
@@ -115,7 +115,7 @@ class Given:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settled:
+class SessionInputs:
     """What a session has settled before anything is built. The defaults are those of a new, ordinary run.
 
     Attributes:
@@ -140,8 +140,8 @@ def assemble_run(
     world: Transport,
     spans: Spans,
     features: Sequence[SetUpHooks],
-    given: Given,
-    settled: Settled,
+    given: UserInputs,
+    settled: SessionInputs,
 ) -> tuple[RunContext, PlacedModel]:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -161,16 +161,20 @@ def assemble_run(
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
     own_model = given.model is not None or isinstance(asked.model, Custom)
-    read = _RunData(asked, data_reader(asked, given.dataset, before), settled.open_data, before, own_model)
+    read = _RoundReader(
+        asked, data_reader(asked, given.dataset, before), settled.open_data, before, own_model
+    )
     given = _with_named_functions(asked, given)
 
     # 2. Open the data, and divide them among the parties.
     device = main_device(asked, world.local_rank)
     opened = read(0)
     if not before.resumed:
-        asked = _plan_division(asked, opened, world, given, own_model=own_model)
-    parties_of = partial(make_parties, asked, unset=given.unset, own_model=own_model, components=components)
-    parties = parties_of(opened, transport, device, settled.placement, before)
+        asked = _plan_partition(asked, opened, world, given, own_model=own_model)
+    build_parties = partial(
+        make_parties, asked, unset=given.unset, own_model=own_model, components=components
+    )
+    parties = build_parties(opened, transport, device, settled.placement, before)
     try:
         if not before.resumed:
             require_guarantee(asked, parties.unbounded)
@@ -185,8 +189,8 @@ def assemble_run(
         float64 = takes_float64(built.module) and parties.recipe is None and parties.linked is None
         if float64:
             parties.close()
-            read = replace(read, exact_targets=built.dtype)
-            parties = parties_of(read.in_precision(opened), transport, device, settled.placement, before)
+            read = replace(read, target_dtype=built.dtype)
+            parties = build_parties(read.in_precision(opened), transport, device, settled.placement, before)
         if not before.resumed and built.dtype == torch.float32:
             _require_precision(asked, opened.name, parties, world, float64=float64)
         del opened  # The parties hold what they need, so the rest of the data can be freed.
@@ -196,7 +200,7 @@ def assemble_run(
             placed = place_model(
                 asked, components, built, parties, world, transport, party, before, given.callbacks, features
             )
-            context = _with_training(placed, read, world, transport, party, spans, features, given)
+            context = _make_run_context(placed, read, world, transport, party, spans, features, given)
         if given.evaluate is not None:
             context = replace(context, scorer=_make_scorer(context, given.evaluate))
         context.parties.start()
@@ -219,7 +223,7 @@ def _plan_without_data(
     return asked, components
 
 
-def _with_named_functions(asked: Config, given: Given) -> Given:
+def _with_named_functions(asked: Config, given: UserInputs) -> UserInputs:
     """Add the functions that the configuration names."""
     return replace(
         given,
@@ -229,8 +233,8 @@ def _with_named_functions(asked: Config, given: Given) -> Given:
     )
 
 
-def _plan_division(
-    asked: Config, opened: _Opened, world: Transport, given: Given, *, own_model: bool
+def _plan_partition(
+    asked: Config, opened: _Opened, world: Transport, given: UserInputs, *, own_model: bool
 ) -> Config:
     """Check the data of a new run, and let their sites be its parties if they have any (collective)."""
     require_usable_data(asked, opened, own_model=own_model)
@@ -282,11 +286,11 @@ def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionS
 
 
 @dataclass(frozen=True)
-class _RunData:
+class _RoundReader:
     """Opens the data as they are before a round.
 
     Attributes:
-        exact_targets: The precision of the targets if the model takes float64 inputs, and otherwise None.
+        target_dtype: The precision of the targets if the model takes float64 inputs, and otherwise None.
     """
 
     config: Config
@@ -294,13 +298,13 @@ class _RunData:
     open_data: Callable[[Callable[[], _Opened]], _Opened]
     before: ResumeInfo
     own_model: bool
-    exact_targets: torch.dtype | None = None
+    target_dtype: torch.dtype | None = None
 
     def __call__(self, round_: int) -> _Opened:
         return self.in_precision(self.open_data(partial(self._read, round_)))
 
     def in_precision(self, opened: _Opened) -> _Opened:
-        return opened if self.exact_targets is None else with_float64(opened, self.exact_targets)
+        return opened if self.target_dtype is None else with_float64(opened, self.target_dtype)
 
     def _read(self, round_: int) -> _Opened:
         opened = self.reader(round_)
@@ -326,7 +330,7 @@ def data_reader(
     return lambda _: given
 
 
-def _with_training(
+def _make_run_context(
     placed: PlacedModel,
     read: Callable[[int], _Opened],
     world: Transport,
@@ -334,7 +338,7 @@ def _with_training(
     party: Transport | None,
     spans: Spans,
     features: Sequence[SetUpHooks],
-    given: Given,
+    given: UserInputs,
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
     parties = placed.parties
@@ -345,11 +349,11 @@ def _with_training(
     buffers = make_local_buffers(placed.config, flat, ledger, shares_nothing=placed.built.shares_nothing)
     buffers.mail.why_no_weight = why_no_weight(placed.config)
     for feature in features:
-        feature.prepare(placed, world, transport, record)
+        feature.after_model_placed(placed, world, transport, record)
 
     # The rule that draws each round's parties.
-    of_feature = first_answer(feature.cohort for feature in features)
-    drawn = of_feature or make_cohort(placed.config, parties.sizes)
+    feature_cohort = first_not_none(feature.cohort for feature in features)
+    drawn = feature_cohort or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
 
     # The local training.
@@ -401,7 +405,7 @@ def _with_training(
     def after_reload(sizes: Int64Array) -> Cohort:
         """Renew the privacy forecast, and return the cohort rule for the parties' new ``sizes``."""
         executors.forecast(work)
-        return of_feature or make_cohort(config, sizes)
+        return feature_cohort or make_cohort(config, sizes)
 
     nodes = ceil(world.size / world.local_size)
     return RunContext(
@@ -439,7 +443,7 @@ def _plan_training(
     cohort: Cohort,
     transport: Transport,
     features: Sequence[SetUpHooks],
-    given: Given,
+    given: UserInputs,
 ) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
     """Resolve the local work, its noise and its executor, and return the configuration that names them."""
     config = placed.config
@@ -460,7 +464,7 @@ def _plan_training(
     require_separable_loss(config, flat, work.loss, parties.dataset)
 
     for feature in features:
-        config = feature.calibrate(config, work, parties.sizes, cohort, transport)
+        config = feature.calibrate_noise(config, work, parties.sizes, cohort, transport)
     choice = choose_executor(
         config,
         flat,

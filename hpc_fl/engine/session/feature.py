@@ -37,7 +37,7 @@ class SessionStart:
         return self.storage.snapshot.round if self.storage.snapshot else 0
 
     @property
-    def after_round(self) -> int | None:
+    def keep_records_until(self) -> int | None:
         """The round after which the existing records are cut off, or None if they are replaced."""
         return self.rounds_done if self.storage.snapshot or self.recovery.repeated else None
 
@@ -46,22 +46,22 @@ class Feature(SetUpHooks):
     """A feature of one session. To the hooks of the set-up, it adds those that need the run's files.
 
     Attributes:
-        loop: The round loop, if the feature needs another than :class:`Federation`.
+        federation_class: The round loop, if the feature needs another than :class:`Federation`.
     """
 
-    loop: type[Federation] | None = None
+    federation_class: type[Federation] | None = None
 
-    def before_files(self, start: SessionStart) -> None:
+    def load_stored_state(self, start: SessionStart) -> None:
         """Read what earlier sessions have stored, before the run's files are rewritten (collective)."""
 
     def write_beginning(self, folder: RunDir, context: RunContext) -> None:
         """Write further files that describe the run. One rank per folder calls this."""
 
-    def before_records(self, start: SessionStart) -> Callback | None:
+    def callback_before_users(self, start: SessionStart) -> Callback | None:
         """Act before the records are opened, and return a callback that precedes the user's (collective)."""
         return None
 
-    def last_callback(
+    def callback_after_users(
         self, context: RunContext, rounds: Rounds, recovered: dict[str, Any] | None
     ) -> Callback | None:
         """Return a callback that follows the user's. ``recovered`` is a record's entry about a recovery."""

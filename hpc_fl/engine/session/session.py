@@ -48,10 +48,10 @@ from hpc_fl.engine.advice.residuals import residual_advice
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_rounds
-from hpc_fl.engine.assemble.context import first_answer
+from hpc_fl.engine.assemble.context import first_not_none
 from hpc_fl.engine.assemble.data.resume import read_resume_info
 from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
-from hpc_fl.engine.assemble.run import Given, Settled, assemble_run
+from hpc_fl.engine.assemble.run import SessionInputs, UserInputs, assemble_run
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices, metric_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
@@ -189,7 +189,7 @@ class Session:
 
             # 3. Build the parties' data, the model and the local training.
             self._features = [*choose_features(agreed), *features]
-            from_python = Given(
+            from_python = UserInputs(
                 model=model,
                 dataset=dataset,
                 local=local,
@@ -200,7 +200,7 @@ class Session:
                 schedule=config.training.schedule,
                 unset=unset_division(config),
             )
-            settled = Settled(
+            settled = SessionInputs(
                 before=self._before,
                 placement=placement,
                 kept=handover.module,
@@ -215,7 +215,7 @@ class Session:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
             self._model_notices = list(model_notices(placed, self.context.work.loss))
-            self._unreached = placed.built.unreached
+            self._untrained = placed.built.unreached
             self._disk_advice = residual_advice(placed.buffers, ceil(transport.size / transport.local_size))
             del placed  # The trial's outputs may be large.
 
@@ -249,21 +249,21 @@ class Session:
             report = FinalReport(self._folder.path)
 
         cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
-        importing = nullcontext() if report is None else closing(report)
-        with importing, self._recorder, closing(self.parties), cudnn:
+        closing_report = nullcontext() if report is None else closing(report)
+        with closing_report, self._recorder, closing(self.parties), cudnn:
             self._emit_beginning()
             end_set_up(transport)
             self._running = True
             try:
                 outcome = self.federation.run(signals)
             except BaseException:
-                self._hand_over()
+                self._reset_for_next_session()
                 raise
             finally:
                 self.federation.rounds.halt()
             self._store_warnings(of_all_ranks=True)
             if outcome.placement is not None:
-                self._hand_over()
+                self._reset_for_next_session()
                 # Load balancing has ended this session. ``run_sessions`` continues with another one.
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
@@ -274,8 +274,8 @@ class Session:
         try:
             if report is not None:
                 report.write()
-            if self._own_report is not None:
-                own_report = self._own_report.write()
+            if self._site_report is not None:
+                own_report = self._site_report.write()
         except ForeignFileError as error:  # The run has ended, and its model must reach the caller.
             print_and_log(__name__, logging.WARNING, f"warning: no report: {error}")
         if outcome.failure is not None:
@@ -285,7 +285,7 @@ class Session:
         kind = ResultWithoutModel if self.context.shares_nothing else Result
         return kind(model, outcome, self._folder.path, student, own_report, transport.rank)
 
-    def _hand_over(self) -> None:
+    def _reset_for_next_session(self) -> None:
         """Remove the last party's attributes, and note what callbacks have frozen, for the next session."""
         model = self.context.model
         self.context.buffers.attributes.clear()
@@ -404,7 +404,7 @@ class Session:
         folder = storage.folder
         recovering = start.recovery.repeated
         for feature in self._features:
-            feature.before_files(start)
+            feature.load_stored_state(start)
         privacy = context.accountant
         limits = self._agreement.make_limits(context, start.rounds_done, self._handover.cleanup)
 
@@ -414,35 +414,35 @@ class Session:
                 feature.write_beginning(folder, context)
         write_own_recipe(folder, context.parties)
 
-        before_users = [feature.before_records(start) for feature in self._features]
+        before_users = [feature.callback_before_users(start) for feature in self._features]
         sinks = []
         if context.world.rank == 0:
-            sinks = make_sinks(folder, context.config, start.after_round, recovering=recovering)
+            sinks = make_sinks(folder, context.config, start.keep_records_until, recovering=recovering)
         elif context.config.telemetry.mlflow and not context.config.elastic.enabled:
             sinks = crash_sinks(folder)
-        self._own_report = self._agreement.make_own_report(
-            context, folder, keeps_files=storage.keeps_files, after_round=start.after_round
+        self._site_report = self._agreement.make_own_report(
+            context, folder, keeps_files=storage.keeps_files, after_round=start.keep_records_until
         )
-        if self._own_report is not None:
-            sinks.append(self._own_report)
+        if self._site_report is not None:
+            sinks.append(self._site_report)
         self._recorder = Recorder(sinks)
 
         audit = make_audit_log(folder, context, privacy)
         score_sharing = self._agreement.make_score_sharing(context, folder)
         recovered = start.recovery.describe(start.rounds_done)
-        last = [feature.last_callback(context, rounds, recovered) for feature in self._features]
+        last = [feature.callback_after_users(context, rounds, recovered) for feature in self._features]
         in_order = (
             privacy,
             limits,
             audit,
             score_sharing,
-            self._own_report,
+            self._site_report,
             *before_users,
             *self._callbacks,
             *last,
         )
         callbacks = [callback for callback in in_order if callback is not None]
-        loop = first_answer(feature.loop for feature in self._features) or Federation
+        loop = first_not_none(feature.federation_class for feature in self._features) or Federation
         federation = loop(
             context, rounds, storage.checkpoints, self._recorder, callbacks, regrouped=recovering
         )
@@ -551,9 +551,9 @@ class Session:
 
         model = self.context.model
         facts = describe_run(self.context)
-        if self._unreached:
-            facts["untrained"] = f"{few(self._unreached)} (the loss does not use that head's output)"
-        facts |= self.federation.facts()
+        if self._untrained:
+            facts["untrained"] = f"{few(self._untrained)} (the loss does not use that head's output)"
+        facts |= self.federation.header_lines()
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         monitor = self.federation.monitor if config.evaluate.monitor else None
         self._recorder.emit(

@@ -18,7 +18,7 @@ from torch.utils.module_tracker import ModuleTracker
 
 from hpc_fl.core.multidevice.forward import name_of, written_by
 from hpc_fl.models.compiled import outside_compiled_code
-from hpc_fl.parallel.untraced.generators import SharedStream
+from hpc_fl.parallel.untraced.generators import SharedRngState
 from hpc_fl.parallel.untraced.gradients import (
     call_tensor_hook,
     custom_gradients_on_input_devices,
@@ -62,7 +62,7 @@ class SpanningOperations(TorchFunctionMode):
     def __init__(
         self,
         devices: tuple[torch.device, ...],
-        stream: SharedStream,
+        stream: SharedRngState,
         weights: frozenset[int],
         backward_pass: Callable[[], AbstractContextManager[None]],
     ) -> None:
@@ -229,7 +229,7 @@ class SpanningOperations(TorchFunctionMode):
         # A checkpoint asks each argument for its GPU, reads their devices, and saves those GPUs' generators.
         if func is Tensor.get_device and (torch.is_grad_enabled() or is_in_custom_forward()):
             self.is_checkpointing = True
-            self._stream.show(device)
+            self._stream.lend_state(device)
             return func(*args, **kwargs)
         if not (self.is_checkpointing or AUTOGRAD.is_bw) or name_of(func) == "device":
             return func(*args, **kwargs)

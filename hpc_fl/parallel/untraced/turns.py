@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.core.multidevice.limits import explained_device_errors
 from hpc_fl.core.slots import Slot
-from hpc_fl.parallel.untraced.generators import SharedStream
+from hpc_fl.parallel.untraced.generators import SharedRngState
 from hpc_fl.parallel.untraced.moving import ArgumentInspector, Copy, is_elsewhere, map_outputs, map_tuples
 from hpc_fl.parallel.untraced.operations import AUTOGRAD, SpanningOperations
 
@@ -55,7 +55,7 @@ class Turns:
 
     def __init__(self, devices: tuple[torch.device, ...], weights: frozenset[int] = frozenset()) -> None:
         self.devices = devices
-        self._stream = SharedStream(devices)
+        self._stream = SharedRngState(devices)
         self._mode = SpanningOperations(devices, self._stream, weights, self._backward_pass)
         self._inspector = ArgumentInspector(devices)
         self._calls: list[_Call] = []
@@ -84,7 +84,7 @@ class Turns:
             self._leave_until(depth)
             if not mode_before:
                 self._mode.is_checkpointing = False
-                self._stream.withdraw()
+                self._stream.undo_lending()
             self._mode.switch(on=mode_before)
 
     @contextmanager

@@ -80,6 +80,10 @@ def test_first_forecast_uses_the_configured_or_automatic_codec() -> None:
     assert first.compute == 10 * 1e9 / 50e9
 
 
+def test_a_users_own_server_strategy_is_not_taken_for_one_of_gossip() -> None:
+    assert "identity" in predicted("strategy=hpc_fl.strategies:FedAvg", "--ranks", "8")
+
+
 def test_a_configured_topology_comes_first() -> None:
     found = predicted("exchange.topology=ring", "--ranks", "8").splitlines()
     assert found[2].split()[:2] == ["identity", "ring"]

@@ -14,7 +14,7 @@ from hpc_fl.config import Config
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.addons.loader import IMPORTING
-from hpc_fl.engine.assemble.context import ExchangeContext, first_answer
+from hpc_fl.engine.assemble.context import ExchangeContext, first_not_none
 from hpc_fl.engine.assemble.exchanges.dense import make_dense_exchange
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.plan.paired import damping_of
@@ -72,7 +72,9 @@ def make_exchange(context: ExchangeContext) -> Exchange:
 
     # Choose the builder by the collective. Noise and secure aggregation have exchanges of their own.
     plain = partial(_builder(config), context)
-    of_feature = first_answer(feature.make_exchange(context, options, plain) for feature in context.features)
+    of_feature = first_not_none(
+        feature.make_exchange(context, options, plain) for feature in context.features
+    )
     if of_feature is not None:
         return of_feature
     assert config.exchange.secure is None

@@ -11,7 +11,7 @@ import torch
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS
 from hpc_fl.config.section import Named
-from hpc_fl.engine.assemble.context import ExchangeContext, first_answer
+from hpc_fl.engine.assemble.context import ExchangeContext, first_not_none
 from hpc_fl.engine.plan.components import component
 from hpc_fl.exchange import Transforms
 from hpc_fl.exchange.robust.attack import NanAttack
@@ -19,7 +19,7 @@ from hpc_fl.exchange.robust.attack import NanAttack
 
 def make_transforms(context: ExchangeContext) -> Transforms:
     """Build the configured transforms in their order."""
-    of_feature = first_answer(feature.make_transforms(context) for feature in context.features)
+    of_feature = first_not_none(feature.make_transforms(context) for feature in context.features)
     if of_feature is not None:
         return of_feature
     return Transforms(build_transforms(context, context.config.exchange.transforms))

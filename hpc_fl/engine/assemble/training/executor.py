@@ -20,7 +20,7 @@ from hpc_fl.config.training import Training
 from hpc_fl.core.arithmetic import ceil_div
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.run_warnings import recorded
-from hpc_fl.engine.assemble.context import ExecutorContext, first_answer
+from hpc_fl.engine.assemble.context import ExecutorContext, first_not_none
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.plan.cohort import arrivals_per_round
 from hpc_fl.engine.plan.data.data_privacy import is_private
@@ -193,7 +193,7 @@ def _gradient_executor(
     """Build an executor that takes the local steps itself, by calling the module."""
     training = context.config.training
     store = context.store
-    if executor := first_answer(
+    if executor := first_not_none(
         feature.make_executor(context, model, work, buffers) for feature in context.features
     ):
         return executor

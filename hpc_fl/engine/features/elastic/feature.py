@@ -28,26 +28,28 @@ class Elastic(Feature):
     def make_watch(self, config: Config, *, regrouped: bool) -> ReplicationWatch:
         return ReplicationWatch(config.elastic, regrouped=regrouped)
 
-    def before_records(self, start: SessionStart) -> RecordCopies | None:
+    def callback_before_users(self, start: SessionStart) -> RecordCopies | None:
         """Copy the records into every folder, if the run has several."""
         storage = start.storage
         if isinstance(storage.checkpoints, CheckpointStore):
             return None
         path = storage.folder.metrics if storage.keeps_files else None
         copies = RecordCopies(start.context.world, path, start.context.ledger)
-        copies.open(start.after_round, recovering=start.recovery.repeated)
+        copies.open(start.keep_records_until, recovering=start.recovery.repeated)
         return copies
 
-    def last_callback(
+    def callback_after_users(
         self, context: RunContext, rounds: Rounds, recovered: dict[str, Any] | None
     ) -> RoundCommits:
         """Commit each round, after all other callbacks have had their turn."""
-        drops = context.config.elastic.residuals == "drop"
+        drops_residuals = context.config.elastic.residuals == "drop"
         # Replicas of the inner state would undo the savings of a lossy codec.
         drops_inner = context.config.exchange.compresses
 
         def droppable(name: str) -> bool:
-            return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))
+            return drops_residuals and (
+                rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name))
+            )
 
         commits = RoundCommits(self._attempt, context.ledger, context.spans, droppable, recovered)
         runs_in_main_thread = context.stages is None and not context.config.in_real_time

@@ -18,7 +18,7 @@ from hpc_fl.engine.assemble.context import ExchangeContext, RunContext
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.placed_model import PlacedModel
-from hpc_fl.engine.assemble.rounds import common_arguments, trying_evaluator
+from hpc_fl.engine.assemble.rounds import common_arguments, evaluator_trial
 from hpc_fl.engine.assemble.training.evaluation import make_evaluator
 from hpc_fl.engine.callbacks.base import PartyPlacement
 from hpc_fl.engine.features.gossip.choice import (
@@ -61,7 +61,7 @@ class Gossip(Feature):
         ConfigError: If the strategy is not one for gossip, or not one for an elastic run.
     """
 
-    loop = GossipFederation
+    federation_class = GossipFederation
     schedule: Schedule
 
     def __init__(self, config: Config) -> None:
@@ -93,7 +93,7 @@ class Gossip(Feature):
         shared = {field.name: getattr(buffers, field.name) for field in fields(RunBuffers)}
         return GossipBuffers(**shared, strategy=self._strategy)
 
-    def prepare(
+    def after_model_placed(
         self, placed: PlacedModel, world: Transport, transport: Transport, record: PrivacyRecord
     ) -> None:
         parties = placed.parties
@@ -111,7 +111,7 @@ class Gossip(Feature):
         transport = declare(context.transport, PARTY_MODELS)
         exchange_context = replace(ExchangeContext(**vars(context)), transport=transport)
         consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
-        with trying_evaluator(context):
+        with evaluator_trial(context):
             evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
         exchange = make_gossip_exchange(exchange_context, strategy, self.schedule)
         estimates = context.config.estimates_mean and context.transport.size > 1  # One rank's mean is free.
@@ -155,7 +155,7 @@ class Gossip(Feature):
                 "consensus on a static topology."
             )
 
-    def facts(self, context: RunContext) -> dict[str, str]:
+    def header_lines(self, context: RunContext) -> dict[str, str]:
         remark = f"spectral gap {self.schedule.spectral_gap():.3g}"
         if not context.config.exchange.compresses:  # The gap bounds only uncompressed mixing.
             rounds = self.schedule.rounds_to_consensus()

@@ -33,7 +33,7 @@ class GossipFederation(Federation):
         if context.transport.size > 1:
             self.barrier = _why_barrier(context, self.callbacks.members)
 
-    def facts(self) -> dict[str, str]:
+    def header_lines(self) -> dict[str, str]:
         if self.barrier == "":
             return {}
         mixers = self.rounds.exchange.mixers.values()

@@ -61,10 +61,12 @@ class Privacy(Feature):
         training = buffers.config.training
         if training.dp is None:
             return buffers
-        together = samples_at_once(buffers.copy_bytes // 4)
-        return replace(buffers, per_sample_gradients=1 + min(together, training.batch_size or together))
+        samples_per_pass = samples_at_once(buffers.copy_bytes // 4)
+        return replace(
+            buffers, per_sample_gradients=1 + min(samples_per_pass, training.batch_size or samples_per_pass)
+        )
 
-    def prepare(
+    def after_model_placed(
         self, placed: PlacedModel, world: Transport, transport: Transport, record: PrivacyRecord
     ) -> None:
         """Record why no epsilon holds, if so, and build the secret cohorts and the model's guard."""
@@ -82,14 +84,14 @@ class Privacy(Feature):
     def around_trial(self) -> AbstractContextManager[None]:
         return nullcontext() if self._guard is None else self._guard.trial()
 
-    def calibrate(
+    def calibrate_noise(
         self, config: Config, work: LocalWork, sizes: Int64Array, cohort: Cohort, transport: Transport
     ) -> Config:
         if config.training.dp is None:
             return config
         return with_multiplier(config, noise_multiplier(config, work, sizes, cohort, self._record, transport))
 
-    def forecast(self, context: ExecutorContext, work: LocalWork) -> None:
+    def declare_round_cost(self, context: ExecutorContext, work: LocalWork) -> None:
         forecast_local_work(context.config, work, context.sizes, context.store.party_ids, context.record)
 
     def make_executor(
@@ -139,7 +141,7 @@ class Privacy(Feature):
             )
             rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
 
-    def before_files(self, start: SessionStart) -> None:
+    def load_stored_state(self, start: SessionStart) -> None:
         if is_private(start.context.config):
             self.accountant = open_accountant(start)
 

@@ -12,7 +12,7 @@ from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data import from_torch
 from hpc_fl.data.builtin.text import text
 from hpc_fl.engine.advice.notices import run_notices
-from hpc_fl.engine.assemble.run import Given, Settled, assemble_run
+from hpc_fl.engine.assemble.run import SessionInputs, UserInputs, assemble_run
 from hpc_fl.engine.features.choose import choose_features
 from hpc_fl.engine.parties.parties import natural_names
 from hpc_fl.engine.plan.data.resume_info import ResumeInfo
@@ -55,9 +55,9 @@ def test_sites_are_wired_and_placed_by_name_unless_a_stored_run_began_otherwise(
     data = [SOURCES[source](rank) for rank in range(2)]
 
     def build(world):
-        given = Given(dataset=data[world.rank])
+        given = UserInputs(dataset=data[world.rank])
         context, _ = assemble_run(
-            config, world, Spans(), choose_features(config), given, Settled(before=before)
+            config, world, Spans(), choose_features(config), given, SessionInputs(before=before)
         )
         context.parties.close()
         return context, " ".join(run_notices(context))
