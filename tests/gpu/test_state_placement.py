@@ -9,7 +9,7 @@ from matrix_cases import make_case
 from matrix_runner import CPU, GPU, check_case, run_leg
 from torch import nn
 
-from hpc_fl.engine.assemble import context
+from hpc_fl.engine.assemble import run as assembling
 from hpc_fl.errors import ModelError
 from hpc_fl.models.towers import Towers
 from hpc_fl.strategies import FedAvg
@@ -213,9 +213,9 @@ def test_a_run_that_overrides_cudnn_benchmark_names_a_key_that_a_resume_may_chan
 def test_executors_are_timed_with_the_cudnn_settings_of_the_run(deterministic, tmp_path, monkeypatch):
     """torch keeps the algorithm of a shape's first convolution, whether that was tuned or not."""
     seen = []
-    choose = context.choose_executor
+    choose = assembling.choose_executor
     monkeypatch.setattr(
-        context,
+        assembling,
         "choose_executor",
         lambda *args, **more: seen.append(cudnn_settings()) or choose(*args, **more),
     )

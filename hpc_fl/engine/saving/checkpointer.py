@@ -16,8 +16,8 @@ from hpc_fl.checkpoint.download import Download
 from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import (
     FUNCTION_STATE,
-    PARTY_MODEL_PREFIXES,
     OWN_ON_SHARED_TEST,
+    PARTY_MODEL_PREFIXES,
     PARTY_STATES,
     SHARES_NOTHING,
     TIED,

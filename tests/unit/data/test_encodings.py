@@ -151,7 +151,9 @@ def test_apply_takes_the_encoding_of_the_run_or_its_own(tmp_path):
 
 @pytest.mark.parametrize("name", ["files", "text"])
 def test_a_stored_configuration_gains_the_key(name):
-    assert migrate_config({"data": {"name": name}}, since=14)["data"] == {"name": name, "encoding": None}
+    since_then = {"party": None} if name == "files" else {}
+    migrated = migrate_config({"data": {"name": name}}, since=14)
+    assert migrated["data"] == {"name": name, "encoding": None, **since_then}
 
 
 def test_a_resumed_run_may_name_the_encoding(tmp_path):

@@ -92,7 +92,8 @@ def test_training_samples_take_a_twentieth_and_test_samples_a_quarter(
     _, evaluated, trained = train(solo(), tmp_path, "on demand", rounds=1, parties=4, **work, **changes)
     assert trained.total() == 4 * 10 * 64  # Training a sample costs at least two forward passes.
     assert sum(evaluated[number] for number in range(200)) == on_test_set
-    assert evaluated.total() - on_test_set == on_own_samples * trained.total()
+    validation = 2000 if "evaluate" in changes else 0  # The global model gets all held-out samples.
+    assert evaluated.total() - on_test_set - validation == on_own_samples * trained.total()
 
 
 @pytest.mark.parametrize("changes", [{}, GOSSIP])

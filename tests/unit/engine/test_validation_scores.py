@@ -192,19 +192,22 @@ def test_compare_takes_the_scores_of_the_best_round_in_every_file(keeps_best, ca
     assert float(rows_of("last.csv")[0]["loss"]) == records[-1]["loss"]
 
 
-def test_compare_says_which_data_chose_each_round_and_marks_the_own_models_holdout():
+def test_compare_says_which_data_chose_each_round_and_marks_the_own_models_holdout(monkeypatch):
     personal = "training.personal=['2.*']"
     train(run_dir="runs/plain")
     train(personal, run_dir="runs/personal")
     train(personal, "evaluate.holdout=null", run_dir="runs/shared_test")
     train("training.personal=['*']", run_dir="runs/unshared")
-    train(personal, "partition=features", "parties=3", run_dir="runs/by_features")
+    with monkeypatch.context() as large_data:  # The parties' own samples are then too costly to read.
+        large_data.setattr("hpc_fl.engine.parties.stores._IN_MEMORY_BYTES", 0)
+        large_data.setattr("hpc_fl.engine.parties.stores._LAZY_COHORT_RATIO", 1)
+        train(personal, "cohort={name: uniform, size: 2}", run_dir="runs/large")
     compare([Path("runs")], round_="best", csv=Path("runs.csv"), summary=[Path("table.md")])
     assert {Path(row["run"]).name: (row["chosen_on"], row["validation"]) for row in rows_of("runs.csv")} == {
         "plain": ("test", "validation_accuracy validation_loss"),
         "personal": ("validation", "validation_accuracy validation_loss own_accuracy own_loss"),
         "shared_test": ("test", ""),
-        "by_features": ("test", "validation_accuracy validation_loss"),
+        "large": ("test", "validation_accuracy validation_loss"),
         "unshared": ("validation", "accuracy loss own_accuracy own_loss"),
     }
     notes = Path("table.md").read_text().replace("\\", "")

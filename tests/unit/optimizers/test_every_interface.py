@@ -56,8 +56,8 @@ RECURRING_NAN = replace(MOMENTUM, model=WithNan(), momentum=0.0, rounds=20, batc
 
 OWN_OPTIMIZER = {"OneBitAdam", "OneBitLamb", "ZeroOneAdam"}
 """These replace the task's optimiser, so their baseline is their own run without a codec."""
-NO_INTERFACE = {"Combined", "Federation", "Moments"}
-"""A list of local optimisers, the loop inside ``train``, and a base class."""
+NO_INTERFACE = {"Combined", "Federation", "LocalContext", "Moments", "ServerContext"}
+"""A list of local optimisers, the loop inside ``train``, a base class, and two functions' arguments."""
 
 
 @cache

@@ -17,7 +17,7 @@ from hpc_fl.checkpoint.agreement import on_every
 from hpc_fl.comm.gate import declare, with_gate
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.engine.callbacks import privacy_store
+from hpc_fl.engine.features.privacy import account_store
 from hpc_fl.engine.features.privacy.account_store import AccountStore
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError
@@ -103,7 +103,7 @@ def test_a_round_whose_commit_was_cut_short_is_charged_once(tmp_path):
 
 @slow
 def test_a_full_disk_renews_no_budget(tmp_path, made, monkeypatch):
-    write = privacy_store.replace_durably
+    write = account_store.replace_durably
     attempts = Counter()
 
     def filling(path, data):
@@ -112,7 +112,7 @@ def test_a_full_disk_renews_no_budget(tmp_path, made, monkeypatch):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         write(path, data)
 
-    monkeypatch.setattr(privacy_store, "replace_durably", filling)
+    monkeypatch.setattr(account_store, "replace_durably", filling)
     monkeypatch.setattr("hpc_fl.elastic.failures._RETRY_SECONDS", 0.0)
     sites = Sites(tmp_path, with_noise("central") | {"rounds": 3}).run("ab")
     assert sites.generations == 3
@@ -164,7 +164,7 @@ def test_unreserved_calls_of_a_lost_site_are_charged_when_it_returns(tmp_path):
     account = Account(releases=1)
     store.write(account, Counter())
     store.write_unreserved(account, Counter({(2, EVENT): 5}))
-    others = privacy_store.snapshot_of(Account(Counter({(2, EVENT): 1}), releases=9, version=30))
+    others = account_store.snapshot_of(Account(Counter({(2, EVENT): 1}), releases=9, version=30))
     assert store.read(others, 9).account.calls == Counter({(2, EVENT): 6})
 
 

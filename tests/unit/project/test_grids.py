@@ -138,10 +138,15 @@ def test_a_benchmark_keeps_only_its_short_run(timed):
     assert timed([1], pytest.mark.not_in_ci, by_cost=False) == ([1], [])
 
 
-def test_only_the_tests_of_benchmarks_stay_out_of_ci():
+def test_only_the_tests_of_benchmarks_and_the_stand_ins_whole_jobs_stay_out_of_ci():
     files = [file for file in ROOT.glob("tests/*/**/test_*.py") if "mark.not_in_ci" in file.read_text()]
     others = {file.name for file in files if file.parent.name != "bench"}
-    assert others == {"test_pretrained_benchmark.py", "test_grids.py"}
+    assert others == {
+        "test_pretrained_benchmark.py",
+        "test_grids.py",
+        "test_chat_recipe.py",
+        "test_large_jobs.py",
+    }
 
 
 def test_ci_runs_every_cheap_case_beyond_the_budget_of_its_function(timed, monkeypatch):
