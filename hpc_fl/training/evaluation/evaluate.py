@@ -136,9 +136,7 @@ class Evaluator:
         if self.function is not None:  # The test set is not divided among the ranks.
             return
         self._share, self._part = self._held_out_share()
-        self._batched_share = self._share, self._part
-        if self.test is not None and depends_on_batch(self.model, self.loss):
-            self._batched_share = self._all_held_out, (self.transport.rank, self.transport.size)
+        self._divides_batches = self.test is not None and depends_on_batch(self.model, self.loss)
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()
             self.pooling.count(self._target_share, self._people)
@@ -148,6 +146,13 @@ class Evaluator:
         self._sampled_from: tuple[object, PartyStore] = None, self.store
         self._by_party: Values | None = None
         """The sums (B, 3, 2) of all hosted parties, if the last test of the shared model has given them."""
+
+    @property
+    def _batched_share(self) -> tuple[PartyStore, tuple[int, int]]:
+        """The test samples and this rank's part of them: whole batches, if the loss depends on the batch."""
+        if self._divides_batches:
+            return self._all_held_out, (self.transport.rank, self.transport.size)
+        return self._share, self._part
 
     @property
     def _scored(self) -> PartyStore:

@@ -72,6 +72,10 @@ def train(transport, folder, form="arrays", *, resume=False, **changes):
 )
 def test_evaluation_costs_at_most_half_of_the_training(form, changes, marked, tmp_path):
     records, evaluated, trained = train(solo(), tmp_path, form, **changes)
+    if "evaluate" in changes:  # The global model gets all held-out samples, as it gets the whole test set.
+        validation = Counter({number: 2 for number in evaluated if number >= 200})
+        assert len(validation) == 2000
+        evaluated -= validation
     assert evaluated.total() <= 0.5 * 3 * trained.total()  # A training pass costs three forward passes.
     assert all(evaluated[number] >= 2 for number in range(200)), "the test set is scored whole"
     assert {times for number, times in evaluated.items() if number >= 200} == {2}, "the sample is fixed"
@@ -254,6 +258,7 @@ def test_a_slow_test_set_gets_one_notice_with_an_interval():
     assert notices(30.0, 10.0) == notices(0.01, 0.03) == []
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("changes", [{}, GOSSIP, {"strategy": "ensemble"}])
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_the_model_is_scored_before_the_first_round(ranks, changes, tmp_path):
