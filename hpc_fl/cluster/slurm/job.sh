@@ -146,6 +146,7 @@ launch() {
     # SIGUSR1 kills ranks that do not handle it yet, or no longer.
     if [[ -v asked_to_stop ]] && ((code == KILLED_BY_USR1)); then code=$EXIT_RESUME; fi
     if [[ -v out_of_time && ! -v crashed ]] && ((code != EXIT_CONFIG)); then code=$EXIT_RESUME; fi
+    if [[ -v srun_hung && ! -v crashed ]]; then code=0; fi # The run's records then say how it has ended.
     if [[ -v killed ]] && ((code == 0)); then code=$EXIT_RESUME; fi
     ranks=''
     # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
@@ -283,6 +284,21 @@ rank_crashed() {
     start_watch after "$CANCEL_WAIT" kill -ALRM $$
 }
 trap rank_crashed URG
+
+# The srun of a heterogeneous job can hang after all its tasks have ended, and then obeys only SIGKILL. In Slurm
+# 22.05, the groups' threads race for the one thread of the PMIx plugin, in about one start of a hundred.
+has_no_step() {
+    local name groups='' steps
+    for name in "${!SLURM_JOB_ID_HET_GROUP_@}"; do groups+=",${!name}"; done
+    steps="$(squeue --noheader --steps --format=%i --jobs="${groups#,}")" && [[ ! "$steps" =~ \.[0-9] ]]
+}
+watch_steps() {
+    trap '' USR1
+    until sleep 60 && has_no_step && sleep 10 && has_no_step; do :; done
+    kill -WINCH $$
+}
+trap '[[ -z "$ranks" ]] || { say "srun hangs after its tasks have ended"; srun_hung=yes; signal_ranks KILL; }' WINCH
+[[ ! -v SLURM_HET_SIZE || "${launcher[0]##*/}" != srun ]] || start_watch watch_steps
 
 # Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
 run() {

@@ -18,6 +18,8 @@ PROGRAMS = {
     """,
     "scancel": "",
     "sleep": "exec /bin/sleep 0.3",
+    # Only a group's own id shows its steps.
+    "squeue": "echo 7.batch; [[ -e ended || $* != *7,8 ]] || echo 8.0",
     "srun": "exec env --default-signal=USR1 python mine.py",
     "torchrun": "",
     "mpirun": '"$@"; exit 0',  # as after Slurm has killed its ranks
@@ -124,6 +126,25 @@ def test_a_script_that_finishes_while_slurm_delivers_the_warning_completes(run_j
 def test_a_crash_before_the_ranks_have_met_ends_the_job_under_srun(run_job):
     report = "print('srun: error: n1: task 1: Exited with exit code 1', file=sys.stderr)"
     assert run_job(f"{report}; hang()", launcher="srun")[0] == 143
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ("time.sleep(1); train(); Path('saved').touch()", 0),
+        ("print('srun: error: n1: task 1: Exited with exit code 1', file=sys.stderr)", 137),
+        ("pass", 1),
+    ],
+    ids=["finished", "crashed", "unfinished"],
+)
+def test_a_heterogeneous_job_ends_an_srun_that_outlives_its_tasks(run_job, steps, expected):
+    notes = "os.environ['HPC_FL_JOB_NOTES'] = str(Path('run/.job').resolve())"
+    hangs = "signal.signal(signal.SIGTERM, signal.SIG_IGN)"
+    steps = f"{notes}; {hangs}; {steps}; Path('ended').touch(); hang()"
+    groups = {"SLURM_HET_SIZE": "2", "SLURM_JOB_ID_HET_GROUP_0": "7", "SLURM_JOB_ID_HET_GROUP_1": "8"}
+    ending, output = run_job(steps, launcher="srun", **groups)
+    assert (ending, output.count("srun hangs")) == (expected, 1), output
 
 
 def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_job):
