@@ -85,7 +85,7 @@ class HogwildExecutor(LoopExecutor):
                 if hook is not None:
                     hook.project(ids, params, start)
                 total[:1] += loss.detach()
-                total[1] += 1 - lacks_labels(work.loss, batch)
+                total[1] += 1 - lacks_labels(model.call, work.loss, batch)
             return total
 
         loss_sum, labelled_steps = _sum_over_threads(take_steps)[:, None]

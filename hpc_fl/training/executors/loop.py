@@ -18,6 +18,7 @@ from torch import Tensor
 
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.generators import seeded_numpy
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.norms import l2_norm
@@ -40,7 +41,13 @@ from hpc_fl.training.executor import (
 )
 from hpc_fl.training.executors.svrg import VarianceReduced
 from hpc_fl.training.objectives.losses import Loss, batch_loss, batch_weight
-from hpc_fl.training.objectives.objective import backward_batches, naming_failures, party_name, reads_batches
+from hpc_fl.training.objectives.objective import (
+    OwnLoss,
+    backward_batches,
+    naming_failures,
+    party_name,
+    reads_batches,
+)
 from hpc_fl.training.optimizer_state import extract_optimizer_state, move_optimizer_state
 from hpc_fl.training.seeding import Stream
 
@@ -181,7 +188,7 @@ class LoopExecutor:
             batch = batch_of(step)
             loss = backward(*batch)
             stepper.step(loss, partial(backward, *batch))
-            stepper.unlabelled_steps += lacks_labels(self._work.loss, batch)
+            stepper.unlabelled_steps += lacks_labels(self._model.call, self._work.loss, batch)
             return loss
 
         return take
@@ -197,8 +204,10 @@ class LoopExecutor:
         return OnDemandSamples(self._store, self._work.loss, self._work.steps.batch_size)
 
 
-def lacks_labels(loss: Loss, samples: StepBatch) -> Tensor | int:
+def lacks_labels(call: ModelCall, loss: Loss, samples: StepBatch) -> Tensor | int:
     """Return 1 if all labels of a step are ignored, and otherwise 0. It does not wait for a GPU."""
+    if isinstance(loss, OwnLoss) and not call.per_label:  # A mean over samples needs no label.
+        return 0
     parts = [samples[1]] if len(samples) == 2 else [batch.targets for batch in samples[0]]
     lacks: Tensor | int = 1
     for targets in parts:

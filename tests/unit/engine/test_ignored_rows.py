@@ -191,3 +191,26 @@ def test_a_local_function_is_weighted_by_the_labelled_rows_with_any_evaluation(e
     torch.testing.assert_close(
         found.model.state_dict(), train(data, tmp_path / "loop", *settings).model.state_dict()
     )
+
+
+class Regularised(nn.Linear):
+    """Returns a mean over sequences, in which one without a label has the loss 1."""
+
+    def forward(self, x, labels):
+        logits = super().forward(x)
+        losses = nn.functional.cross_entropy(logits.transpose(1, 2), labels, reduction="none")
+        counts = (labels != -100).sum(1).clamp(min=1)
+        return {"loss": (losses.sum(1) / counts + 1).mean(), "logits": logits}
+
+
+@pytest.mark.every_case
+def test_a_batch_without_a_label_counts_in_a_models_own_mean_over_samples(tmp_path):
+    x = X[:40].view(10, 4, 3)
+    labels = Y[:40].view(10, 4).clone()
+    labels[1, :2] = labels[2, :1] = labels[5:] = -100
+    model = Regularised(3, 3)
+    expected = model(x, labels)["loss"].item()
+    rows = [{"x": sequence, "labels": targets} for sequence, targets in zip(x, labels, strict=True)]
+    settings = ["parties=1", "partition=shuffle", "training.batch_size=1", "training.optimizer.lr=1e-9"]
+    train(hpc_fl.from_torch(rows, rows[:5]), tmp_path, *settings, model=lambda: model)
+    assert json.loads((tmp_path / "metrics.jsonl").read_text())["train_loss"] == pytest.approx(expected, 1e-5)
