@@ -81,7 +81,11 @@ class EnsembleEvaluator(Evaluator):
         self._measure.reduce(total, "measuring", message=PARTY_MODELS)
         ensemble_outputs = combine_contributions(total.to(y.device), max(1, int(members.sum())), self.combine)
         part = slice(self.transport.rank, None, self.transport.size)
+        if self.loss.reduces:  # A scalar loss may depend on its batch, so only rank 0's whole batch counts.
+            part = slice(None)
         sums = score_terms(self.loss, ensemble_outputs[part], y[part]).sum(0).cpu().numpy()
+        if self.loss.reduces and self.transport.rank:
+            sums = np.zeros_like(sums)
         metrics = None
         if self.metrics is not None:
             self.metrics.replicated = True

@@ -1,6 +1,7 @@
 """A record's scores and sizes do not depend on how the ranks divide the work."""
 
 import json
+from functools import partial
 
 import pytest
 import torch
@@ -77,3 +78,15 @@ def test_the_record_has_the_ratio_of_a_sum_that_is_encoded(settings, ratios, tmp
     run_ranks(2, lambda own: train(POOLED, tmp_path, *settings, model=model, transport=own))
     records = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
     assert [record["payload_ratio"] for record in records] == pytest.approx(ratios, abs=0.02)
+
+
+@pytest.mark.every_case
+def test_an_ensembles_summed_loss_is_the_same_on_any_number_of_ranks(tmp_path):
+    def scored(ranks):
+        settings = ["strategy=ensemble", "parties=3", "training.optimizer.lr=0.01"]
+        run = partial(
+            train, POOLED, tmp_path / str(ranks), *settings, loss=nn.CrossEntropyLoss(reduction="sum")
+        )
+        return run_ranks(ranks, lambda transport: run(transport=transport))[0].loss
+
+    assert scored(2) == pytest.approx(scored(1))
