@@ -108,9 +108,9 @@ def command(folder, case, rounds=9, run="run", ranks=1):
     return [*launcher, sys.executable, "job.py", case, str(rounds), run]
 
 
-def stopped(folder, case, ranks=1):
+def stopped(folder, case, ranks=1, rounds=9):
     """Stop the job in round 3, with SIGTERM to a rank and its children as from Slurm, or with Ctrl-C."""
-    job = jobs.start(command(folder, case, ranks=ranks), folder, OMP_NUM_THREADS="1")
+    job = jobs.start(command(folder, case, rounds, ranks=ranks), folder, OMP_NUM_THREADS="1")
     try:
         jobs.wait_until(lambda: (folder / "waiting").exists() or job.poll() is not None)
         assert job.poll() is None, job.communicate()[0]
@@ -161,6 +161,11 @@ def test_a_stop_that_fails_prints_the_error_and_names_the_last_checkpoint(case, 
     assert "ValueError" in output
     assert f"The last checkpoint is {tmp_path}/run/checkpoints/{layout.folder_name(saved)}" in output
     assert len((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()) == saved
+
+
+def test_a_last_round_without_its_scores_is_left_for_the_resume_to_repeat(tmp_path):
+    code, output = stopped(tmp_path, "evaluation fails", rounds=3)
+    assert (code, last_checkpoint(tmp_path)) == (75, 2), output
 
 
 def test_without_a_signal_a_failed_call_is_not_repeated(tmp_path):
