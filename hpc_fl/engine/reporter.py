@@ -5,6 +5,7 @@ from typing import Any
 
 from hpc_fl.core.telemetry.events import Notice, Recorder, RoundFinished
 from hpc_fl.engine.advice.notices import (
+    AttributeWatch,
     EvaluationWatch,
     gather_causes,
     logit_warnings,
@@ -53,7 +54,8 @@ class RoundReporter:
         of_features = (
             feature.make_watch(context.config, regrouped=regrouped) for feature in context.features
         )
-        self._watches = *filter(None, of_features), EvaluationWatch(context.config)
+        of_all_runs = EvaluationWatch(context.config), AttributeWatch(context.buffers.attributes)
+        self._watches = *filter(None, of_features), *of_all_runs
 
     def report(
         self, rounds_done: int, finished: FinishedRound, scores: Scores | None, *, is_last: bool

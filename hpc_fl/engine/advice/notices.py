@@ -43,6 +43,7 @@ from hpc_fl.training.evaluation.scores import Scores
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.objectives.losses import Loss, NegativeLogLikelihood
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
+from hpc_fl.training.party_attributes import PartyAttributes
 from hpc_fl.training.rounding import FLOAT32_ADVICE, SIXTEEN_BITS
 
 _SLOW_EVALUATION: Final = 0.25
@@ -349,6 +350,24 @@ class CheckpointWatch:
             yield Notice(
                 f"warning: checkpoints have taken {format_seconds(self._writing)}, which is "
                 f"{self._writing / elapsed:.0%} of the time. Raise {remedy}."
+            )
+
+
+class AttributeWatch:
+    """Says once for each attribute that a local function changes that no score sees the change."""
+
+    def __init__(self, attributes: PartyAttributes) -> None:
+        self._attributes = attributes
+        self._named: set[str] = set()
+
+    def notices(self, _record: Mapping[str, Any]) -> Iterator[Notice]:
+        """Yield a notice if the function has changed further attributes in the last round."""
+        if names := self._attributes.set_by_function - self._named:
+            self._named |= names
+            yield Notice(
+                f"training.local changes the model's {few(sorted(names))}. The scores, result.model and the "
+                "model's file have the value with which the model was built. If predictions need the new "
+                "value, use register_buffer, with a rule in training.buffers."
             )
 
 

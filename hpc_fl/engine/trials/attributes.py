@@ -130,6 +130,13 @@ def _find_reads(
         # A table may be read only for a batch of its own size, and a running mean only on another batch.
         is_read = is_read or any(calls.steps_read(tensors) for calls in trials)
         in_evaluation.update(trials[-1].read_in_evaluation())
+    # A step may read a tensor if `step % period == 0`, and count before or after that test.
+    for step in (-1, 0):
+        if is_read or not counters:
+            break
+        for place in counters:
+            start.assign(place, step)
+        is_read = any(calls.steps_read(tensors) for calls in trials)
     return FoundState(
         unread=frozenset(() if is_read else tensors), read_in_evaluation=(*sorted(in_evaluation),)
     )
@@ -195,7 +202,7 @@ def attribute_rules(
         keeps=keeps,
         resets=resets,
         set_by_forward=found.places,
-        unread=found.unread,
+        unread=frozenset() if has_function else found.unread,  # No trial sees what the function reads.
         read_in_evaluation=found.read_in_evaluation,
         copies=max(1, min(len(store.party_ids), visits // transport.size)),
         local_ranks=transport.local_size,
