@@ -208,9 +208,10 @@ def _best_round_notes(groups: Sequence[RunGroup], scores: Sequence[str]) -> Iter
             groups_by_note[choice][group.name] = None
             unnamed = [score for score in scores if score in best.validation - VALIDATION_SCORES.keys()]
             if unnamed:
-                groups_by_note[f"validation scores, from evaluate.holdout: {', '.join(unnamed)}"][
-                    group.name
-                ] = None
+                note = f"validation scores, from evaluate.holdout: {', '.join(unnamed)}"
+                if best.chosen_on == "validation":
+                    note += ", which are too good, because their samples have chosen the round"
+                groups_by_note[note][group.name] = None
     for note, names in groups_by_note.items():
         yield note if len(names) == len({group.name for group in groups}) else f"{note} ({'; '.join(names)})"
 

@@ -131,5 +131,5 @@ def _why_no_validation(section: Evaluate) -> str:
     return (
         "the run has no validation scores. They need a global model and held-out samples that no party "
         "trains on, and exclude differential privacy and secure aggregation. Monitor another score, such as "
-        "own_loss under gossip."
+        "own_loss under gossip or if nothing is shared."
     )

@@ -212,10 +212,24 @@ def test_compare_says_which_data_chose_each_round_and_marks_the_own_models_holdo
     }
     notes = Path("table.md").read_text().replace("\\", "")
     assert "chosen on test data by accuracy" in notes
-    assert "validation scores, from evaluate.holdout: own_accuracy, own_loss (" in notes
+    assert "validation scores, from evaluate.holdout: own_accuracy, own_loss, which are too good" in notes
+    assert "from evaluate.holdout: accuracy, loss, own_accuracy, own_loss, which are too good" in notes
 
     shutil.rmtree("runs/plain/checkpoints")
     with pytest.raises(ConfigError, match="checkpoints back, or use --round last"):
         compare([Path("runs")], round_="best")
     with pytest.raises(ConfigError, match="expected last or best"):
         compare([Path("runs")], round_="3")
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("monitor", "parties"), [("loss", {None}), ("validation_loss", {None, 0, 1, 2})])
+def test_without_the_parties_scores_a_function_validates_only_for_the_monitor(monitor, parties):
+    seen = set()
+
+    def evaluate(model, batches, context):
+        seen.add(context.party)
+        return score(model, batches)
+
+    train("evaluate.parties=false", f"evaluate.monitor={monitor}", evaluate=evaluate)
+    assert seen == parties

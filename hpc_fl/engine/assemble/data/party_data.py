@@ -313,7 +313,12 @@ def _checksum_of(partition: data.Partition) -> str:
 def _scores_validation(config: Config) -> bool:
     """Return whether the run has a global model that may be scored on the parties' held-out samples."""
     has_global_model = config.mode is not Mode.GOSSIP and config.strategy.spec.family != "ensemble"
-    return bool(config.evaluate.holdout) and has_global_model and not is_protected(config)
+    section = config.evaluate
+    # With parties=false, the user's function expects no party's samples, which may be few and of one class.
+    is_monitored = (section.monitor or "").startswith("validation")
+    if section.function is not None and not (section.parties or is_monitored):
+        return False
+    return bool(section.holdout) and has_global_model and not is_protected(config)
 
 
 def _with_named_groups(config: Config, dataset: data.Dataset, before: ResumeInfo) -> data.Dataset:
