@@ -21,8 +21,8 @@ fail() {
 name="${1:-}"
 case "$name" in
 torchft) packages=(torchft==0.2.0 opentelemetry-{api,sdk,exporter-otlp-proto-http}==1.39.0) ;;
-flwr) packages=('flwr[simulation]==1.42.0') ;;
-pfl) packages=(pfl==0.6.0) ;;
+flwr) packages=('flwr[simulation]==1.47.0') ;;
+pfl) packages=(pfl==0.6.0 --ignore-requires-python) ;; # It is pure Python, but declares versions below 3.13.
 *) fail "got '$name', expected torchft, flwr or pfl" ;;
 esac
 
