@@ -1,5 +1,7 @@
 """The jobs in pfl-research, with all samples in memory and the evaluation divided among the workers."""
 
+import asyncio
+import multiprocessing
 from itertools import chain, cycle
 from pathlib import Path
 from typing import Any
@@ -40,6 +42,9 @@ def share_one_gpu(store: Path, rank: int, size: int) -> None:
 
 def main(run: Run) -> None:
     """Train in this worker."""
+    # pfl 0.6.0 relies on these two defaults of Python before 3.14.
+    asyncio.set_event_loop(asyncio.new_event_loop())
+    multiprocessing.set_start_method("fork", force=True)
     module = Classifier(run.model())
     clock = TrainingProcessCallback()
 
