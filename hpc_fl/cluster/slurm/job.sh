@@ -100,7 +100,7 @@ relay_errors() {
     local report='^(prterun|mpirun|srun returned|Primary job|[OP]RTE has lost|An? .*daemon has)'
     # Outside its reports, mpirun logs each message to a daemon that Slurm has already ended.
     local log_line='^(Abort is in progress|\[[^ ]+\] (oob:tcp|\[prterun-))'
-    local crash='^srun: error: .* tasks? [-,0-9]+: (Exited with|Killed|Out Of Memory|Segmentation|Abort|Bus error)'
+    local crash='^srun: error: .* tasks? [-,0-9]+: (Exited with|Killed|Out Of Memory|Segmentation|Abort|Bus|Illegal|Floating)'
     while true; do
         IFS= read -r -t 20 line || {
             (($? > 128)) || break
@@ -239,7 +239,8 @@ after() { sleep "$1" && "${@:2}"; }
 warned() {
     ask_to_stop USR1
     note_usr1
-    ((${#watches[@]} > 0)) || start_watch watch_time_limit
+    [[ -v watches_limit ]] || start_watch watch_time_limit
+    watches_limit=yes
 }
 trap warned USR1
 
@@ -290,15 +291,26 @@ trap rank_crashed URG
 has_no_step() {
     local name groups='' steps
     for name in "${!SLURM_JOB_ID_HET_GROUP_@}"; do groups+=",${!name}"; done
-    steps="$(squeue --noheader --steps --format=%i --jobs="${groups#,}")" && [[ ! "$steps" =~ \.[0-9] ]]
+    steps="$(unset "${!SQUEUE_@}" && squeue --all --noheader --steps --format=%i --jobs="${groups#,}")" || return 1
+    # An answer that lacks this script's own step proves nothing.
+    [[ "$steps" == *.batch* && ! "$steps" =~ \.[0-9] ]]
 }
 watch_steps() {
     trap '' USR1
-    until sleep 60 && has_no_step && sleep 10 && has_no_step; do :; done
-    kill -WINCH $$
+    while sleep 60; do
+        if has_no_step && sleep 10; then kill -WINCH $$; fi
+    done
 }
-trap '[[ -z "$ranks" ]] || { say "srun hangs after its tasks have ended"; srun_hung=yes; signal_ranks KILL; }' WINCH
-[[ ! -v SLURM_HET_SIZE || "${launcher[0]##*/}" != srun ]] || start_watch watch_steps
+end_hung_srun() {
+    [[ -n "$ranks" ]] && has_no_step || return 0
+    say "srun hangs after its tasks have ended"
+    srun_hung=yes
+    signal_ranks KILL
+}
+if [[ -v SLURM_HET_SIZE && "${launcher[0]##*/}" == srun ]]; then
+    trap end_hung_srun WINCH
+    start_watch watch_steps
+fi
 
 # Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
 run() {

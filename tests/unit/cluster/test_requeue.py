@@ -19,7 +19,7 @@ PROGRAMS = {
     "scancel": "",
     "sleep": "exec /bin/sleep 0.3",
     # Only a group's own id shows its steps.
-    "squeue": "echo 7.batch; [[ -e ended || $* != *7,8 ]] || echo 8.0",
+    "squeue": "[[ ! -e hidden ]] || exit 0; echo 7.batch; [[ -e ended || $* != *7,8 ]] || echo 8.0",
     "srun": "exec env --default-signal=USR1 python mine.py",
     "torchrun": "",
     "mpirun": '"$@"; exit 0',  # as after Slurm has killed its ranks
@@ -62,6 +62,8 @@ def hang():
     die()
 """
 REQUEUED = "requeued"
+NOTES = "os.environ['HPC_FL_JOB_NOTES'] = str(Path('run/.job').resolve())"
+GROUPS = {"SLURM_HET_SIZE": "2", "SLURM_JOB_ID_HET_GROUP_0": "7", "SLURM_JOB_ID_HET_GROUP_1": "8"}
 
 
 @pytest.fixture
@@ -134,17 +136,32 @@ def test_a_crash_before_the_ranks_have_met_ends_the_job_under_srun(run_job):
     [
         ("time.sleep(1); train(); Path('saved').touch()", 0),
         ("print('srun: error: n1: task 1: Exited with exit code 1', file=sys.stderr)", 137),
+        ("train(); print('srun: error: n1: task 0: Illegal instruction', file=sys.stderr)", 137),
         ("pass", 1),
     ],
-    ids=["finished", "crashed", "unfinished"],
+    ids=["finished", "crashed", "crashed after train", "unfinished"],
 )
 def test_a_heterogeneous_job_ends_an_srun_that_outlives_its_tasks(run_job, steps, expected):
-    notes = "os.environ['HPC_FL_JOB_NOTES'] = str(Path('run/.job').resolve())"
     hangs = "signal.signal(signal.SIGTERM, signal.SIG_IGN)"
-    steps = f"{notes}; {hangs}; {steps}; Path('ended').touch(); hang()"
-    groups = {"SLURM_HET_SIZE": "2", "SLURM_JOB_ID_HET_GROUP_0": "7", "SLURM_JOB_ID_HET_GROUP_1": "8"}
-    ending, output = run_job(steps, launcher="srun", **groups)
+    steps = f"{NOTES}; {hangs}; {steps}; Path('ended').touch(); hang()"
+    ending, output = run_job(steps, launcher="srun", **GROUPS)
     assert (ending, output.count("srun hangs")) == (expected, 1), output
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("steps", "variables", "expected"),
+    [
+        ("Path('hidden').touch(); time.sleep(1.5); train()", GROUPS, 0),
+        ("train(); send('SIGWINCH'); time.sleep(0.5)", GROUPS, 0),
+        ("train(); send('SIGWINCH'); time.sleep(0.5)", {}, 0),
+        ("train(); handle(lambda: None); warn(5); hang()", GROUPS, REQUEUED),
+    ],
+    ids=["hidden partition", "resized terminal", "resized terminal of a plain job", "time limit"],
+)
+def test_the_watch_of_srun_leaves_a_job_with_tasks_alone(run_job, steps, variables, expected):
+    ending, output = run_job(f"{NOTES}; {steps}", launcher="srun", **variables)
+    assert (ending, "srun hangs" in output) == (expected, False), output
 
 
 def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_job):
