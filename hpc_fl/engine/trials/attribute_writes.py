@@ -89,11 +89,13 @@ class AttributeTrial:
         names = sorted(set(map(str, changes.keys() - plain)))
         raise self._refusal(f"keeps {few(names)} from one call for the next")
 
-    def steps_read(self, places: Collection[Place]) -> bool:
+    def steps_read(self, places: Collection[Place], *, if_failed: bool = True) -> bool:
         """Return whether the values in ``places`` change a call's outputs, or what it sets."""
         changes = self.changes()
         with_all = self._step_with(changes)
-        return with_all[0] is FAILED or not are_close(with_all, self._step_with(changes.keys() - places))
+        if with_all[0] is FAILED:
+            return if_failed
+        return not are_close(with_all, self._step_with(changes.keys() - places))
 
     def read_in_evaluation(self) -> list[str]:
         """Return the names of the changed attributes that give an evaluation other outputs."""

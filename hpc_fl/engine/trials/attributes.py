@@ -136,7 +136,8 @@ def _find_reads(
             break
         for place in counters:
             start.assign(place, step)
-        is_read = any(calls.steps_read(tensors) for calls in trials)
+        # A model may divide by its counter, so a failure shows nothing.
+        is_read = any(calls.steps_read(tensors, if_failed=False) for calls in trials)
     return FoundState(
         unread=frozenset(() if is_read else tensors), read_in_evaluation=(*sorted(in_evaluation),)
     )

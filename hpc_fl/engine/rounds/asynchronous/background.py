@@ -114,4 +114,5 @@ class BackgroundTrainer:
         if result.function_metrics is not None:
             self._buffers.function_metrics[party] = result.function_metrics
         self._buffers.attributes.adopt(party, result.attributes)
+        self._buffers.attributes.set_by_function |= self._thread_buffers.attributes.set_by_function
         return result.trained
