@@ -129,9 +129,12 @@ run_all_tests() {
     local -x OMP_NUM_THREADS=1
     # The stand-in GPUs change torch for the whole process, so the device tests get their own.
     start_tests 0 tests/gpu
-    run_tests -n "$(($(OMP_NUM_THREADS='' nproc) + 1))" --dist loadgroup --no-loadscope-reorder \
+    # These cases of a full run take up to 17 GB, so nothing runs beside them.
+    local large=tests/system/test_large_models.py::test_more_than_two_gibibytes_arrive_on_two_hosts_of_two_ranks
+    run_tests -n "$(($(OMP_NUM_THREADS='' nproc) + 1))" --dist loadgroup --no-loadscope-reorder --deselect "$large" \
         tests/parallel tests/simt tests/system tests/unit
     finish_tests
+    [[ "${HPC_FL_FULL_GRIDS:-}" != 1 ]] || run_tests "$large"
 }
 
 bash scripts/setup.sh dev

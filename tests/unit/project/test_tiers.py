@@ -121,6 +121,15 @@ def test_ci_has_one_queue_and_a_session_for_the_devices(run_script):
     assert f"-n {len(os.sched_getaffinity(0)) + 1} --dist loadgroup --no-loadscope-reorder" in queue
 
 
+def test_a_full_run_ends_with_the_cases_that_need_the_machines_memory(run_script):
+    _, calls = run_script("scripts/test.sh", "--full")
+    *others, last = (call for call in calls if "-m pytest" in call)
+    large = last.split()[-1]
+    file, _, name = large.partition("::")
+    assert f"def {name}(" in (ROOT / file).read_text()
+    assert sum(f"--deselect {large} " in call for call in others) == 1
+
+
 @pytest.mark.slow
 def test_plain_pytest_collects_every_folder():
     """CI's sessions each collect a part, and would not notice two files that are imported under one name."""
