@@ -28,7 +28,7 @@ def test_four_bits_send_a_seventh_of_the_bytes_of_the_readmes_model(monkeypatch)
 
 def test_the_comparison_with_flower_names_pfl_too():
     (line,) = re.findall(r"^- .* as in Flower.*", README, re.MULTILINE)
-    assert "pfl-research is as fast" in line
+    assert "Against pfl-research" in line
 
 
 def test_the_quick_starts_plot_has_a_colour_for_each_codec_and_dashes_for_gossip(monkeypatch, tmp_path):
