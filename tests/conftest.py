@@ -3,9 +3,11 @@
 import gc
 import logging
 import os
+import random
 import shutil
 import signal
 import sys
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -128,6 +130,18 @@ def pytest_runtest_protocol():
         gc.collect()
         gc.freeze()
     return result
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    """Seed the global generators by the case and the rank, so that no draw depends on the earlier tests."""
+    if not isinstance(item, pytest.Function):  # A whole file of device tests runs in a child, or is skipped.
+        return
+    import torch
+
+    seed = zlib.crc32(f"{item.name} {getattr(launched(), 'rank', 0)}".encode())
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
 
 
 @pytest.fixture

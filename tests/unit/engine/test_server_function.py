@@ -145,21 +145,22 @@ def test_what_the_server_keeps_and_sends_of_the_model_are_copies(tmp_path):
 def test_the_server_gets_the_mean_of_personal_layers_also_if_a_resume_builds_others(tmp_path):
     def other_start():
         model = mlp(nn.BatchNorm1d(2))
-        nn.init.normal_(model[2].bias)
+        nn.init.normal_(model[2].weight)  # A bias before BatchNorm gets no gradient.
         return model
 
     def trains(model, batches, _context):
         return fit(model, *next(iter(batches)))
 
     def reads(model, _messages, _context):
-        return {"bias": model[2].bias[0]}
+        return {"weight": model[2].weight[0, 0]}
 
     arguments = {"ranks": 2, "local": trains, "server": reads, "resume": True}
     for rounds, start in ((1, other_start()), (2, other_start())):
         arguments["model"] = partial(deepcopy, start)
         result = train(tmp_path, "training.personal=['2.*']", f"rounds={rounds}", **arguments)
         last = records_of(tmp_path)[-1]
-        assert last["server_metrics"]["bias"] == result.model[2].bias[0].item() != start[2].bias[0].item()
+        assert last["server_metrics"]["weight"] == result.model[2].weight[0, 0].item()
+        assert last["server_metrics"]["weight"] != start[2].weight[0, 0].item()
         assert last["message_bytes"]["model"] == 0
 
 
